@@ -4,6 +4,7 @@
 mod alarms;
 mod checkpoints;
 mod inspect;
+mod keep_alives;
 mod paging;
 mod persistence;
 mod read_views;
@@ -16,6 +17,7 @@ mod transfers;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use keep_alives::DeferredKeepAlives;
 use paging::Paging;
 use persistence::Replay;
 use quorate_base::ports::Turn;
@@ -101,8 +103,7 @@ pub struct Apply {
     /// The edges that must be told that a checkpoint replaced the state, each with the first sequence number that may still get
     /// an outcome.
     pending_resets: Vec<(u8, u64)>,
-    /// Keep-alives for unknown sessions and leases. They are retried once all queued batches are applied.
-    unknown_keep_alives: Vec<(NodeId, Vec<(u8, u64)>)>,
+    deferred_keep_alives: DeferredKeepAlives,
     /// Whether this turn has sent the order stage a message that needs prompt handling.
     has_notified_order: bool,
     /// The feature level last reported to the order stage.
@@ -183,7 +184,7 @@ impl Apply {
             changes: Changes::default(),
             applied_sequences: Vec::new(),
             pending_resets: Vec::new(),
-            unknown_keep_alives: Vec::new(),
+            deferred_keep_alives: DeferredKeepAlives::default(),
             has_notified_order: false,
             feature_level: 1,
             pending_timer_commands: 0,
@@ -278,11 +279,8 @@ impl Apply {
                 self.apply_batches();
                 self.end_reads();
             }
-            if self.queue.is_empty()
-                && self.channels.order.0.free_slots() > RESERVED_SLOTS + self.unknown_keep_alives.len()
-            {
-                let keep_alives = std::mem::take(&mut self.unknown_keep_alives);
-                keep_alives.into_iter().for_each(|(from, ids)| self.keep_alive(from, ids));
+            self.report_expired();
+            if self.queue.is_empty() {
                 self.log_alarms();
             }
             if !self.machine.is_partially_applied() {
@@ -354,7 +352,7 @@ impl Apply {
                     self.leading_epoch = epoch;
                     self.is_leader = false;
                     self.pending_timer_commands = 0;
-                    self.unknown_keep_alives.clear();
+                    self.deferred_keep_alives = DeferredKeepAlives::default();
                     if epoch.is_some() {
                         // Reset the cluster time. The value that this node kept from an earlier epoch may be ahead of the log's.
                         self.ticks = Nanos(0);
@@ -365,10 +363,7 @@ impl Apply {
                     self.tick_at = local_time;
                 }
                 ApplyIn::QuorumCapacity(bytes) => self.machine.set_size_limit(bytes),
-                ApplyIn::KeepAlives { from, time, ids } => {
-                    self.ticks = self.ticks.max(time);
-                    self.keep_alive(from, ids);
-                }
+                ApplyIn::KeepAlives(keep_alives) => self.on_keep_alives(keep_alives),
                 message => self.handle_storage_message(message),
             }
         }

@@ -452,8 +452,7 @@ impl Edge {
     }
 
     /// Sends this turn's requests to the apply and order stages. Local reads go first, so that the apply stage receives them
-    /// before any later write. Keep-alives go before linearizable reads, so that a client that renews a lease and then reads it
-    /// sees the renewal.
+    /// before any later write.
     fn send_messages(&mut self) {
         let pending = &mut self.connections.pending;
         // Stop at the first full channel, because sending the remaining requests would break the order described above.
@@ -474,23 +473,18 @@ impl Edge {
             let proposals = Proposals { origin: pending.origin(), first_sequence, count, commands };
             self.channels.to_order.send(EdgeIn::Proposals(proposals));
         }
-        if !pending.keep_alives.is_empty() {
-            if self.channels.to_order.free_slots() == 0 {
-                return;
-            }
-            self.channels.to_order.send(EdgeIn::KeepAlives(std::mem::take(&mut pending.keep_alives)));
-        }
         while let Some((tag, change)) = pending.member_changes.pop() {
             if self.channels.to_order.free_slots() == 0 {
                 return pending.member_changes.push((tag, change));
             }
             self.channels.to_order.send(EdgeIn::MemberChange { tag, change });
         }
-        if !pending.linearizable_reads.items.is_empty() {
+        if !pending.linearizable_reads.items.is_empty() || !pending.keep_alives.is_empty() {
             if self.channels.to_order.free_slots() == 0 {
                 return;
             }
-            self.channels.to_order.send(EdgeIn::Reads(take_reads(&mut pending.linearizable_reads, self.edge_id)));
+            let reads = take_reads(&mut pending.linearizable_reads, self.edge_id);
+            self.channels.to_order.send(EdgeIn::Reads { reads, keep_alives: std::mem::take(&mut pending.keep_alives) });
         }
         self.is_backpressured = false;
     }

@@ -34,15 +34,29 @@ pub struct Proposals {
 #[derive(Debug)]
 pub enum EdgeIn {
     Proposals(Proposals),
-    /// Linearizable reads. The order stage obtains a read index and then passes the reads to the apply stage.
-    Reads(Reads),
-    /// The (realm, id) of sessions and leases whose clients have sent a keep-alive.
-    KeepAlives(Vec<(u8, u64)>),
+    /// Linearizable reads, and the (realm, id) of sessions and leases whose clients have sent a keep-alive. Either may be empty.
+    /// They share a message, because the result of a read confirms that the leader has received the keep-alives.
+    Reads {
+        reads: Reads,
+        keep_alives: Vec<(u8, u64)>,
+    },
     /// A client's request for a membership change or leadership transfer. The edge identifies the request by `tag`.
     MemberChange {
         tag: u64,
         change: MemberChange,
     },
+}
+
+/// Keep-alives that the leader has received from one node.
+#[derive(Debug)]
+pub struct KeepAlives {
+    pub from: NodeId,
+    /// The cluster time at their arrival.
+    pub time: Nanos,
+    /// The end of the leader's log at their arrival. The sender may have applied all batches up to this index.
+    pub last_index: Index,
+    /// The (realm, id) of each session or lease.
+    pub ids: Vec<(u8, u64)>,
 }
 
 /// Queries from one edge. Linearizable queries go to the order stage. Local queries go directly to the apply stage.
@@ -164,12 +178,8 @@ pub enum ApplyIn {
     },
     /// Leader only: the bytes of state that a majority of the nodes can store.
     QuorumCapacity(u64),
-    /// Leader only: keep-alives for sessions and leases from node `from`, and the cluster time at which they arrived.
-    KeepAlives {
-        from: NodeId,
-        time: Nanos,
-        ids: Vec<(u8, u64)>,
-    },
+    /// Leader only.
+    KeepAlives(KeepAlives),
     /// Replace the state with the checkpoint at `base`. `is_local` means that the checkpoint was on this disk at startup.
     Load {
         base: Base,

@@ -44,7 +44,9 @@ use self::snapshots::SnapshotTracker;
 use self::timings::BatchTimings;
 use self::transfers::Transfers;
 use crate::channel::{self, Rx, Tx};
-use crate::message::{AdminRequest, AdminResponse, ApplyError, ApplyIn, ApplyOut, ClusterView, EdgeIn, EdgeOut};
+use crate::message::{
+    AdminRequest, AdminResponse, ApplyError, ApplyIn, ApplyOut, ClusterView, EdgeIn, EdgeOut, KeepAlives,
+};
 use crate::peer::{PeerIn, PeerOut};
 use crate::volume::VolumeStats;
 
@@ -372,9 +374,7 @@ impl Order {
                     self.queue.admit(proposal);
                 }
             }
-            Msg::KeepAlives { ids } if self.replica.is_leader() => {
-                self.send_to_apply(ApplyIn::KeepAlives { from, time: self.replica.cluster_time(now), ids });
-            }
+            Msg::KeepAlives { ids } if self.replica.is_leader() => self.on_keep_alives(now, from, ids),
             Msg::KeepAlives { .. } => {}
             Msg::MemberChange { id, change } => self.on_change_request(now, Requester::Node { node: from, id }, change),
             Msg::MemberChangeResult { id, outcome } => self.on_change_response(id, outcome),
@@ -521,11 +521,15 @@ impl Order {
                             self.submit(proposal);
                         }
                     }
-                    EdgeIn::Reads(edge_reads) => reads.push(edge_reads),
+                    EdgeIn::Reads { reads: edge_reads, keep_alives: ids } => {
+                        keep_alives.extend(ids);
+                        if !edge_reads.items.is_empty() {
+                            reads.push(edge_reads);
+                        }
+                    }
                     EdgeIn::MemberChange { tag, change } => {
                         self.on_change_request(now, Requester::Client { edge_id: edge_id as u8, tag }, change);
                     }
-                    EdgeIn::KeepAlives(ids) => keep_alives.extend(ids),
                 }
             }
         }
@@ -537,14 +541,16 @@ impl Order {
         }
     }
 
+    fn on_keep_alives(&mut self, now: Nanos, from: NodeId, ids: Vec<(u8, u64)>) {
+        let (time, last_index) = (self.replica.cluster_time(now), self.replica.last_index());
+        self.send_to_apply(ApplyIn::KeepAlives(KeepAlives { from, time, last_index, ids }));
+    }
+
     /// Forwards keep-alives for these sessions and leases to the leader.
     fn send_keep_alives(&mut self, now: Nanos, ids: Vec<(u8, u64)>) {
         let node_id = self.replica.node_id();
         match self.replica.leader().filter(|_| !ids.is_empty()) {
-            Some(leader) if leader == node_id => {
-                let time = self.replica.cluster_time(now);
-                self.send_to_apply(ApplyIn::KeepAlives { from: node_id, time, ids });
-            }
+            Some(leader) if leader == node_id => self.on_keep_alives(now, node_id, ids),
             Some(leader) => self.outbox.push((leader, Msg::KeepAlives { ids })),
             None => {} // Drop the keep-alives: nothing expires while there is no leader.
         }

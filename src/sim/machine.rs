@@ -405,7 +405,7 @@ impl Process {
                 let reads = Reads { edge_id: in_flight.origin.edge_id(), items: vec![item], queries };
                 match request.is_local {
                     true => channels.to_apply.send(reads),
-                    false => channels.to_order.send(EdgeIn::Reads(reads)),
+                    false => channels.to_order.send(EdgeIn::Reads { reads, keep_alives: Vec::new() }),
                 }
                 return true;
             }

@@ -265,11 +265,13 @@ impl World {
                     self.logged_commands.extend(Command::decode_all(&proposals.commands).map(describe));
                     self.log.push_back(proposals);
                 }
-                EdgeIn::Reads(reads) => {
-                    self.quorum_reads += 1;
-                    self.linearizable_reads.push(reads);
+                EdgeIn::Reads { reads, keep_alives } => {
+                    self.keep_alives.extend(keep_alives);
+                    if !reads.items.is_empty() {
+                        self.quorum_reads += 1;
+                        self.linearizable_reads.push(reads);
+                    }
                 }
-                EdgeIn::KeepAlives(ids) => self.keep_alives.extend(ids),
                 EdgeIn::MemberChange { tag, change } => {
                     self.member_changes.push(change);
                     self.send_to_edge(EdgeOut::MemberChangeResult { tag, outcome: self.member_change_outcome });

@@ -14,7 +14,7 @@ use quorate_state::RealmId;
 use super::*;
 use crate::channel::channel;
 use crate::checkpoints::LoadError;
-use crate::message::ReadItem;
+use crate::message::{KeepAlives, ReadItem};
 
 struct Harness {
     apply: Apply,
@@ -36,6 +36,11 @@ fn seconds(count: u64) -> Nanos {
 /// Sets the cluster time to `count` seconds at local time zero.
 fn clock(count: u64) -> ApplyIn {
     ApplyIn::Clock { local_time: Nanos(0), ticks: seconds(count) }
+}
+
+/// A keep-alive from node 2 for a ZooKeeper session.
+fn keep_alive(session: u64, time: Nanos, last_index: Index) -> ApplyIn {
+    ApplyIn::KeepAlives(KeepAlives { from: NodeId(2), time, last_index, ids: vec![(RealmId::Tree as u8, session)] })
 }
 
 impl Harness {
@@ -261,8 +266,7 @@ fn keep_alives_wait_until_their_session_is_applied() {
     harness.become_leader();
     let session = harness.open_session(seconds(1));
     harness.order.0.send(clock(5));
-    let keep_alive = |session, time| ApplyIn::KeepAlives { from, time, ids: vec![(RealmId::Tree as u8, session)] };
-    harness.order.0.send(keep_alive(session, seconds(5)));
+    harness.order.0.send(keep_alive(session, seconds(5), harness.last_index));
     let take_unknown_sessions = |harness: &mut Harness| {
         let as_expiry = |message| if let ApplyOut::Expired { to, ids } = message { Some((to, ids)) } else { None };
         harness.take_order_messages().into_iter().filter_map(as_expiry).collect::<Vec<_>>()
@@ -271,9 +275,37 @@ fn keep_alives_wait_until_their_session_is_applied() {
     assert_eq!(take_unknown_sessions(&mut harness), []);
     assert_eq!(harness.session_deadlines(), [(session, 15_000)], "the timeout restarts at the keep-alive");
     // Once all batches are applied, an unknown session is reported as expired.
-    harness.order.0.send(keep_alive(session + 1, seconds(5)));
+    harness.order.0.send(keep_alive(session + 1, seconds(5), harness.last_index));
     harness.apply.turn(Nanos(0));
     assert_eq!(take_unknown_sessions(&mut harness), [(from, vec![(RealmId::Tree as u8, session + 1)])]);
+}
+
+/// The leader applies the opening of a session only after its timeout has passed, and has more batches to apply.
+#[test]
+fn a_deferred_keep_alive_counts_before_its_session_can_expire() {
+    let mut harness = Harness::new();
+    harness.become_leader();
+    harness.apply_all();
+    let session = harness.open_session(seconds(1));
+    harness.put(0..3 * COMMANDS_PER_TURN as u64);
+    harness.order.0.send(clock(12));
+    harness.order.0.send(keep_alive(session, seconds(9), harness.last_index));
+    harness.apply_all();
+    assert!(!harness.take_order_messages().iter().any(|message| matches!(message, ApplyOut::TimerCommands { .. })));
+}
+
+/// The order stage may have committed batches that it has not passed on yet, for example while it reads them from the disk.
+#[test]
+fn an_unknown_session_is_not_reported_while_the_log_may_still_open_it() {
+    let mut harness = Harness::new();
+    harness.become_leader();
+    harness.order.0.send(keep_alive(7, seconds(1), harness.last_index.next()));
+    for is_expired in [false, true] {
+        harness.apply_all();
+        let messages = harness.take_order_messages();
+        assert_eq!(messages.iter().any(|message| matches!(message, ApplyOut::Expired { .. })), is_expired);
+        harness.put(0..1);
+    }
 }
 
 /// A new leader may not have applied all committed batches yet, for example after a restart of the whole cluster. Checks that it
@@ -308,8 +340,7 @@ fn session_timeout_restarts_when_a_keep_alive_arrives() {
     harness.become_leader();
     let session = harness.open_session(seconds(1));
     harness.order.0.send(clock(5));
-    let ids = vec![(RealmId::Tree as u8, session)];
-    harness.order.0.send(ApplyIn::KeepAlives { from: NodeId(1), time: Nanos(5_009_000_000), ids });
+    harness.order.0.send(keep_alive(session, Nanos(5_009_000_000), harness.last_index));
     harness.apply.turn(Nanos(0));
     assert_eq!(harness.session_deadlines(), [(session, 15_009)]);
 }

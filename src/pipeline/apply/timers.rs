@@ -1,9 +1,9 @@
 //! The leader's timers: cluster time, keep-alives and expiry.
 
-use quorate_base::{Nanos, NodeId};
+use quorate_base::Nanos;
 
 use super::Apply;
-use crate::message::ApplyOut;
+use crate::message::{ApplyOut, KeepAlives};
 
 /// The maximum number of commands from timers that are proposed but not yet applied. Client commands wait behind these commands,
 /// and each lease expiry must delete the lease's keys. A realm with expensive commands uses a lower limit.
@@ -22,17 +22,15 @@ impl Apply {
         }
     }
 
-    /// Renews sessions and leases, and reports the unknown ones as expired. While batches are queued, the unknown ids are kept
-    /// for a retry instead, because one of those batches may create them.
-    pub(super) fn keep_alive(&mut self, from: NodeId, mut ids: Vec<(u8, u64)>) {
-        let (machine, now) = (&mut self.machine, self.ticks);
-        ids.retain(|&(realm, id)| !machine.keep_alive(realm, id, now));
-        if ids.is_empty() {
-            return;
-        }
-        match self.queue.is_empty() {
-            true => self.notify_order(ApplyOut::Expired { to: from, ids }),
-            false => self.unknown_keep_alives.push((from, ids)),
+    pub(super) fn on_keep_alives(&mut self, keep_alives: KeepAlives) {
+        self.ticks = self.ticks.max(keep_alives.time);
+        self.deferred_keep_alives.renew_or_defer(keep_alives, &mut self.machine, self.ticks);
+    }
+
+    /// Tells the senders of keep-alives which of their sessions and leases no longer exist.
+    pub(super) fn report_expired(&mut self) {
+        while let Some(expired) = self.deferred_keep_alives.pop_expired(self.applied, &mut self.machine, self.ticks) {
+            self.notify_order(ApplyOut::Expired { to: expired.from, ids: expired.ids });
         }
     }
 
@@ -47,6 +45,8 @@ impl Apply {
         if limit == 0 || self.channels.order.0.free_slots() < super::RESERVED_SLOTS {
             return self.tick_at;
         }
+        // A timer starts at the time of its batch. If that batch was applied late, the timer is due although a keep-alive waits.
+        self.deferred_keep_alives.retry(&mut self.machine, self.ticks);
         let mut commands = Vec::new();
         let count = self.machine.poll_due_commands(self.ticks, limit, &mut commands);
         if count > 0 {

@@ -125,7 +125,9 @@ fn only_linearizable_reads_pass_through_the_order_stage() {
     let local_reads = harness.apply.try_recv().unwrap();
     assert_eq!((local_reads.edge_id, local_reads.items.len()), (2, 2));
     assert_eq!(local_reads.queries, [get(b"one"), get(b"three")].concat());
-    let Some(EdgeIn::Reads(linearizable_reads)) = harness.order.try_recv() else { panic!("no reads for order") };
+    let Some(EdgeIn::Reads { reads: linearizable_reads, .. }) = harness.order.try_recv() else {
+        panic!("no reads for order")
+    };
     assert_eq!(linearizable_reads.queries, get(b"two"));
     respond(&mut harness, &local_reads, 1);
     harness.from_order.send(EdgeOut::ReadsFailed(linearizable_reads.items.iter().map(|item| item.tag).collect()));
