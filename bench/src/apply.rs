@@ -16,17 +16,17 @@ use crate::cpu_time;
 #[derive(clap::Args)]
 pub struct Args {
     #[arg(long, default_value_t = 1_000_000)]
-    puts: u64,
+    pub puts: u64,
     #[arg(long, default_value_t = 10_000)]
-    keys: u64,
+    pub keys: u64,
     /// Value size in bytes.
     #[arg(long, default_value_t = 100)]
     value: usize,
     /// Commands per batch.
     #[arg(long, default_value_t = 300)]
-    batch: u64,
+    pub batch: u64,
     #[arg(long, default_value_t = 1)]
-    seed: u64,
+    pub seed: u64,
     /// Prefetch the keys of upcoming commands, as the server does.
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
     prefetch: bool,
@@ -53,10 +53,14 @@ pub fn run(args: Args) -> Result<()> {
     Ok(())
 }
 
+pub fn key_name(number: u64) -> Vec<u8> {
+    format!("/loadgen/k{number:022}").into_bytes()
+}
+
 /// Runs the state machine the way the apply stage does.
-struct ApplyHarness<'a> {
+pub struct ApplyHarness<'a> {
     args: &'a Args,
-    machine: Machine,
+    pub machine: Machine,
     effects: Effects,
     index: u64,
     sequence: u64,
@@ -66,7 +70,7 @@ struct ApplyHarness<'a> {
 }
 
 impl ApplyHarness<'_> {
-    fn new(args: &Args) -> ApplyHarness<'_> {
+    pub fn new(args: &Args) -> ApplyHarness<'_> {
         let mut machine = Machine::new();
         machine.on_become_leader(Nanos(0));
         ApplyHarness {
@@ -81,7 +85,7 @@ impl ApplyHarness<'_> {
         }
     }
 
-    fn put_all(&mut self, keys: impl Iterator<Item = u64>) -> Result<()> {
+    pub fn put_all(&mut self, keys: impl Iterator<Item = u64>) -> Result<()> {
         let mut body = Vec::new();
         let mut keys = keys.peekable();
         while keys.peek().is_some() {
@@ -89,24 +93,28 @@ impl ApplyHarness<'_> {
             for key in keys.by_ref().take(self.args.batch as usize) {
                 self.push_put(key, &mut body);
             }
-            // Append the commands that timers propose, such as compactions.
-            self.machine.poll_due_commands(Nanos(self.index + 1), 1, &mut body);
-            let mut rest = &body[..];
-            while !rest.is_empty() {
-                runtime::check_heap_growth();
-                let start = cpu_time::thread();
-                rest = self.turn(rest)?;
-                self.turn_cpu_secs.push((cpu_time::thread() - start).as_secs_f64());
-            }
+            self.apply_batch(&mut body)?;
         }
         Ok(())
     }
 
-    fn push_put(&mut self, key: u64, body: &mut Vec<u8>) {
+    pub fn apply_batch(&mut self, body: &mut Vec<u8>) -> Result<()> {
+        // Append the commands that timers propose, such as compactions.
+        self.machine.poll_due_commands(Nanos(self.index + 1), 1, body);
+        let mut rest = &body[..];
+        while !rest.is_empty() {
+            runtime::check_heap_growth();
+            let start = cpu_time::thread();
+            rest = self.turn(rest)?;
+            self.turn_cpu_secs.push((cpu_time::thread() - start).as_secs_f64());
+        }
+        Ok(())
+    }
+
+    pub fn push_put(&mut self, key: u64, body: &mut Vec<u8>) {
         self.sequence += 1;
         self.put_count += 1;
-        let key = format!("/loadgen/k{key:022}").into_bytes();
-        let put = Put { key, value: vec![b'x'; self.args.value], ..Put::default() };
+        let put = Put { key: key_name(key), value: vec![b'x'; self.args.value], ..Put::default() };
         let payload = Write { ops: vec![Op::Put(put)] }.encode();
         let envelope = Envelope {
             realm: RealmId::Kv as u8,

@@ -9,6 +9,7 @@ mod fuzz;
 mod hollow;
 mod journal;
 mod table;
+mod views;
 
 use clap::{Parser, Subcommand};
 
@@ -29,6 +30,8 @@ enum Command {
     Echo(echo::Args),
     /// Apply puts to the state machine alone.
     Apply(apply::Args),
+    /// Apply puts while another core reads from views between the batches.
+    Views(views::Args),
     /// Run three nodes that do the minimum work for a durable write, as a baseline for the server.
     Hollow(hollow::Args),
     /// Send commands through three nodes without doors, to measure the cost of consensus, log and state machine.
@@ -47,6 +50,7 @@ fn main() {
         Command::Append(args) => append::run(args),
         Command::Echo(args) => echo::run(args),
         Command::Apply(args) => apply::run(args),
+        Command::Views(args) => views::run(args),
         Command::Hollow(args) => hollow::run(args),
         Command::Core(args) => core::run(args),
         Command::Seal(args) => journal::seal(args),

@@ -67,7 +67,7 @@ pub use setup::LoopSetup;
 pub use socket::connect_any;
 pub use start::{door_name, load_secrets, locked_bytes, probe_ring, recommended_file_limit};
 pub use start_error::StartError;
-pub use threads::block_signals;
+pub use threads::{block_signals, pin_to_cpu};
 pub use topology::detect_topology;
 pub use waker::LoopWaker;
 

@@ -143,7 +143,7 @@ fn next_signal() -> libc::c_int {
 }
 
 /// Pins this thread to one CPU. If that fails, logs a warning and leaves the thread unpinned.
-fn pin_to_cpu(cpu: usize) {
+pub fn pin_to_cpu(cpu: usize) {
     let mut mask = CpuSet::new();
     mask.set(cpu);
     if let Err(error) = sched_setaffinity(None, &mask) {
