@@ -24,20 +24,21 @@ pub struct MemoryAccount {
     limit: usize,
     /// The memory budget for requests that a live move relays, and for responses from other datacenters.
     pub forward_budget: Budget,
-    /// The memory budget for TLS sessions that belong to no edge, because they are still in the handshake or the edge has closed
-    /// them.
-    pub handshake_budget: Budget,
+    /// Each edge's memory budget for TLS sessions that are still in the handshake, or that the edge has closed. The edges share no
+    /// budget, because each can free memory only by closing its own sessions.
+    pub handshake_budgets: Vec<Budget>,
     /// The bytes per edge and category. Each edge publishes its values once per turn.
     edges: Vec<CachePadded<[Counter; CATEGORIES.len()]>>,
 }
 
 impl MemoryAccount {
     pub fn new(limit: usize, edge_count: usize) -> MemoryAccount {
+        let edge_count = edge_count.max(1);
         MemoryAccount {
             limit,
             forward_budget: Budget::new(limit / 4),
-            handshake_budget: Budget::new(limit / 8),
-            edges: (0..edge_count.max(1)).map(|_| CachePadded::default()).collect(),
+            handshake_budgets: (0..edge_count).map(|_| Budget::new(limit / 8 / edge_count)).collect(),
+            edges: (0..edge_count).map(|_| CachePadded::default()).collect(),
         }
     }
 
@@ -48,9 +49,13 @@ impl MemoryAccount {
     /// The bytes in each category, summed over all edges.
     pub fn usage_by_category(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let sum_category = |index: usize| self.edges.iter().map(|counters| counters[index].read()).sum();
-        let budgets = [("forwarded", &self.forward_budget), ("handshakes", &self.handshake_budget)];
+        let budgets = [("forwarded", self.forward_budget.used()), ("handshakes", self.handshake_bytes())];
         let categories = CATEGORIES.into_iter().enumerate().map(move |(index, name)| (name, sum_category(index)));
-        categories.chain(budgets.map(|(name, budget)| (name, budget.used() as u64)))
+        categories.chain(budgets.map(|(name, bytes)| (name, bytes as u64)))
+    }
+
+    fn handshake_bytes(&self) -> usize {
+        self.handshake_budgets.iter().map(Budget::used).sum()
     }
 
     /// The bytes that one edge may use for each of four purposes: writes, reads, replies and spare buffers. Each purpose gets a
@@ -72,10 +77,14 @@ impl MemoryAccount {
         }
     }
 
-    /// The bytes that an edge's connections may always hold. The edges get equal shares of three quarters of the limit, minus the
-    /// bytes that `forward_budget` and `handshake_budget` use.
-    pub(crate) fn guaranteed_bytes(&self) -> usize {
-        (self.limit / 4 * 3 - self.forward_budget.used() - self.handshake_budget.used()) / self.edges.len()
+    /// The bytes for the connections and TLS handshakes of all edges.
+    fn connection_bytes(&self) -> usize {
+        self.limit / 4 * 3 - self.forward_budget.used()
+    }
+
+    /// The bytes that an edge's connections may always hold: an equal share, minus the edge's TLS handshakes.
+    pub(crate) fn guaranteed_bytes(&self, edge_index: usize) -> usize {
+        self.connection_bytes() / self.edges.len() - self.handshake_budgets[edge_index].used()
     }
 
     /// The bytes that one edge's connections may use now, which is their guaranteed share plus the bytes that other edges leave
@@ -84,13 +93,21 @@ impl MemoryAccount {
         let other_edges = self.edges.iter().enumerate().filter(|(other, _)| *other != edge_index);
         let used_bytes: u64 =
             other_edges.flat_map(|(_, bytes)| &bytes[..CONNECTION_CATEGORY_COUNT]).map(Counter::read).sum();
-        (self.guaranteed_bytes() * self.edges.len()).saturating_sub(used_bytes as usize).max(self.guaranteed_bytes())
+        let free_bytes = self.connection_bytes().saturating_sub(used_bytes as usize + self.handshake_bytes());
+        free_bytes.max(self.guaranteed_bytes(edge_index))
+    }
+
+    /// Publishes the memory of an edge's connections within a turn, so that other edges do not claim the same free bytes.
+    pub(crate) fn publish_connections(&self, edge_index: usize, usage: Usage) {
+        let category_bytes = [usage.requests, usage.responses, usage.watches, usage.blocking_queries];
+        self.edges[edge_index].iter().zip(category_bytes).for_each(|(counter, bytes)| counter.set(bytes as u64));
     }
 
     pub(crate) fn publish(&self, edge_index: usize, usage: Usage, submitted_bytes: usize, reply_bytes: usize) {
-        let category_bytes =
-            [usage.requests, usage.responses, usage.watches, usage.blocking_queries, submitted_bytes, reply_bytes];
-        self.edges[edge_index].iter().zip(category_bytes).for_each(|(counter, bytes)| counter.set(bytes as u64));
+        self.publish_connections(edge_index, usage);
+        let [.., submitted, replies] = &*self.edges[edge_index];
+        submitted.set(submitted_bytes as u64);
+        replies.set(reply_bytes as u64);
     }
 }
 

@@ -177,7 +177,9 @@ mod tests {
         let downloads = Arc::new(());
         let node_client = NodeClient::new(request_tx, response_rx, LoopWaker::new().unwrap());
         let config = Args::default().check(crate::detect_topology()).unwrap();
-        let doors = Arc::new(Servers::open(&config.doors, &config.listen, &start::host(1)).unwrap());
+        let doors = Arc::new(
+            Servers::open(&config.doors, &config.listen, &start::host(vec![crate::LoopWaker::new().unwrap()])).unwrap(),
+        );
         let (mailbox, mut peers) = Mailbox::open(LoopWaker::new().unwrap());
         let data_dir = tempfile::tempdir().unwrap();
         let token = token::Token::create(data_dir.path(), Some(address));

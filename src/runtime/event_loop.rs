@@ -69,6 +69,8 @@ pub struct EventLoop {
     /// Whether a connection was closed with a send in flight. The send's completion must wake the loop, which then shuts the
     /// connection down.
     has_closing_send: bool,
+    /// Whether this round has accepted a connection. The stage group does not notice one that goes to another edge.
+    has_accepted: bool,
     dial_timeout: Nanos,
     waker: Arc<LoopWaker>,
     counters: Arc<LoopCounters>,
@@ -109,6 +111,7 @@ impl EventLoop {
             accept_retries: Vec::new(),
             local_events: VecDeque::new(),
             has_closing_send: false,
+            has_accepted: false,
             dial_timeout: setup.dial_timeout,
             waker: setup.waker,
             counters: setup.counters,
@@ -145,7 +148,8 @@ impl EventLoop {
             self.counters.disk_pending.set(self.pending_disk_ops);
             let deadline = turn.deadline.min(self.next_deadline());
             let is_idle = !turn.has_more_work && self.local_events.is_empty();
-            quiet_rounds = if stage_group.is_quiet() && (is_frequent || quiet_rounds >= QUIET_ROUNDS) {
+            let has_accepted = std::mem::take(&mut self.has_accepted);
+            quiet_rounds = if stage_group.is_quiet() && !has_accepted && (is_frequent || quiet_rounds >= QUIET_ROUNDS) {
                 quiet_rounds + 1
             } else {
                 0

@@ -65,7 +65,7 @@ pub use reload::Reloader;
 pub use serve::{data_dir_owner, format, random_cluster_id, serve};
 pub use setup::LoopSetup;
 pub use socket::connect_any;
-pub use start::{door_name, load_secrets, locked_bytes, probe_ring, recommended_file_limit};
+pub use start::{door_name, limit_edges, load_secrets, locked_bytes, probe_ring, recommended_file_limit};
 pub use start_error::StartError;
 pub use threads::{block_signals, pin_to_cpu};
 pub use topology::detect_topology;

@@ -25,6 +25,9 @@ pub fn serve(mut config: Config, reloaders: Vec<Reloader>) -> Result<(), ServeEr
     // The span has the level `error`, so that its fields appear in the log even if the node logs only errors.
     let _span = tracing::error_span!("node", id = %config.node).entered();
     threads::block_signals();
+    if let Some(note) = start::limit_edges(&mut config) {
+        tracing::info!("{note}");
+    }
     let runtime = start::check_host(&config)?;
     let security = Security::load(&config, reloaders)?;
     // Opening a directory creates it and changes its permissions, which must not happen to a mistyped path.

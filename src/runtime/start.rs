@@ -3,9 +3,11 @@
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
+use std::sync::Arc;
 
 use quorate_base::ports::Listener;
 use quorate_doors::{self as doors, Host};
+use quorate_pipeline::channel::ChannelWaker;
 use quorate_pipeline::peer::Secrets;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -15,7 +17,7 @@ use crate::dir::retry_while_busy;
 use crate::entropy::random;
 use crate::setup::PEERS_MAX;
 use crate::start_error::StartError;
-use crate::{clock, kernel, probes, reload::Reloader};
+use crate::{LoopWaker, clock, kernel, probes, reload::Reloader};
 
 /// Returns the number of receive buffers per loop. With io_uring, the buffers are locked memory, so all loops together get 1 MiB,
 /// but each loop gets at least 8 buffers.
@@ -65,6 +67,29 @@ pub fn clients_max(config: &Config) -> usize {
     let file_limit = files_max();
     let client_files = file_limit - reserved_files(config).min(file_limit / 2);
     config.connections_max.unwrap_or(DEFAULT_CLIENTS_MAX).min(client_files as usize)
+}
+
+/// Each edge has caches and buffers of its own, and its share of the clients' memory must hold several of the largest requests.
+const MEMORY_PER_EDGE: u64 = 256 << 20;
+/// An edge needs this many slots to evict connections fairly during a flood.
+const CLIENTS_PER_EDGE_MIN: usize = 64;
+
+/// Removes the edges from the layout for which the node has too little memory or too few connections. Returns a note for the
+/// operator if it has removed any.
+pub fn limit_edges(config: &mut Config) -> Option<String> {
+    let memory_bytes = config.memory_limit.unwrap_or_else(crate::budget::default);
+    let client_files = usize::try_from(get_rlimit(Resource::Nofile).1 / 2).unwrap_or(usize::MAX);
+    let clients = config.connections_max.unwrap_or(DEFAULT_CLIENTS_MAX).min(client_files);
+    let edges_max = ((memory_bytes / MEMORY_PER_EDGE) as usize).min(clients / CLIENTS_PER_EDGE_MIN).max(1);
+    let edge_count = quorate_pipeline::layout::edge_count(&config.loops);
+    (edge_count > edges_max).then(|| {
+        config.loops.drain(edges_max..edge_count);
+        format!(
+            "{edges_max} instead of {edge_count} threads serve clients, because each needs {}M of --memory and \
+             {CLIENTS_PER_EDGE_MIN} of --max-connections",
+            MEMORY_PER_EDGE >> 20
+        )
+    })
 }
 
 /// Chooses the runtime. Fails if the machine cannot run this configuration, and warns of conditions that make it slow.
@@ -124,10 +149,11 @@ fn read_secrets<T, E: ToString>(path: &Path, parse: impl FnOnce(&[u8]) -> Result
 }
 
 /// Returns the services, such as clocks and file access, that the process provides to the doors.
-pub fn host(edge_count: usize) -> Host {
+pub fn host(edge_wakers: Vec<Arc<LoopWaker>>) -> Host {
     let read = |file: &Path| std::fs::read(file).map_err(|error| format!("{} cannot be read: {error}", file.display()));
     Host {
-        edge_count,
+        edge_count: edge_wakers.len(),
+        wake_edges: Arc::new(move || edge_wakers.iter().for_each(|waker| waker.wake())),
         now: clock::now(),
         wall_ms: clock::wall_ms,
         random,
@@ -293,6 +319,16 @@ mod tests {
         let error = listen(&mut args.check(Topology::uniform(1)).unwrap()).unwrap_err();
         let text = error.to_string();
         assert!(text.contains("is in use") && text.contains("--native"), "{text}");
+    }
+
+    #[test]
+    fn memory_and_connections_limit_the_edges() {
+        for (memory_mib, connections, edge_count) in [(128, 500, 1), (1024, 500, 4), (8192, 200, 3), (8192, 1, 1)] {
+            let args = Args::from_toml(&format!("memory = '{memory_mib}M'\nmax-connections = {connections}"));
+            let mut config = args.unwrap().check(Topology::uniform(64)).unwrap();
+            assert!(limit_edges(&mut config).is_some());
+            assert_eq!(config.loops.len(), edge_count + 3);
+        }
     }
 
     #[test]

@@ -86,8 +86,11 @@ impl Report {
 
 /// Runs the checks. The exit status reflects the most severe finding, as for `quorate status`.
 pub fn run(args: Args) -> Result<ExitCode> {
-    let config = args.node.load()?;
+    let mut config = args.node.load()?;
     let mut report = Report::default();
+    if let Some(note) = quorate_runtime::limit_edges(&mut config) {
+        report.info("threads", note, "");
+    }
     let endpoint = admin_endpoint(&config);
     let fetch = |path: &str| fetch_page(endpoint.as_ref().context("it has no admin port")?, path);
     let running_node = RunningNode::find(&config, endpoint.as_ref());

@@ -5,6 +5,7 @@ use std::net::TcpStream;
 
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use testkit::zk::ZkClient;
 use testkit::{Server, TIMEOUT, temp_dir, wait_until};
 
 /// Opens a connection to the etcd port, and waits until the node has answered a request on it.
@@ -32,7 +33,7 @@ fn check_balance(runtime: Option<&str>) {
     if let Some(runtime) = runtime {
         server.set("runtime", runtime);
     }
-    server.listen("etcd").set("cores", 8).set("max-connections", 320).start();
+    server.listen("etcd").set("cores", 8).set("memory", "2G").set("max-connections", 320).start();
     let mut streams = Vec::from_iter((0..300).map(|_| Some(connect(&server))));
     await_connections_per_edge(&server, [60; 5]);
 
@@ -59,6 +60,22 @@ fn connections_are_balanced_with_glommio() {
 }
 
 #[test]
+fn four_letter_words_list_the_watches_of_all_edges() {
+    let tmp = temp_dir();
+    let mut server = Server::new(&tmp.join("data"));
+    server.listen("zk").set("cores", 8).set("memory", "2G").set("zk-four-letter-words", "*").start();
+    let mut clients = [(); 3].map(|()| testkit::wait_for("a session", || ZkClient::connect(server.address("zk"))));
+    clients.iter_mut().for_each(|client| assert!(client.get("/zookeeper", true).unwrap().is_ok()));
+    for word in ["wchc", "wchp"] {
+        let mut stream = TcpStream::connect(server.address("zk")).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        stream.write_all(word.as_bytes()).unwrap();
+        let text = std::io::read_to_string(stream).unwrap();
+        assert_eq!(text.matches("0x").count(), 3, "{word}: {text}");
+    }
+}
+
+#[test]
 fn pinned_threads_stay_within_the_affinity_mask() {
     let (allowed_cpus, mut mask) = (sched_getaffinity(None).unwrap(), CpuSet::new());
     let last_cpu = (0..CpuSet::MAX_CPU).rfind(|&cpu| allowed_cpus.is_set(cpu)).unwrap();
@@ -67,7 +84,7 @@ fn pinned_threads_stay_within_the_affinity_mask() {
     let mut server = Server::new(&tmp.join("data"));
     // The node inherits this thread's mask.
     sched_setaffinity(None, &mask).unwrap();
-    server.set("cores", 4).set("pin", "yes").start();
+    server.set("cores", 4).set("memory", "2G").set("pin", "yes").start();
     sched_setaffinity(None, &allowed_cpus).unwrap();
 
     let mut loop_count = 0;

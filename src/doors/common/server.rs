@@ -98,6 +98,8 @@ impl NodeSettings<'_> {
 /// The services that a starting node provides to its doors.
 pub struct Host {
     pub edge_count: usize,
+    /// Makes every edge run a turn soon.
+    pub wake_edges: Arc<dyn Fn() + Send + Sync>,
     /// The current time on the stages' monotonic clock.
     pub now: Nanos,
     pub wall_ms: fn() -> u64,

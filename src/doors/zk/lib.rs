@@ -134,6 +134,7 @@ pub struct Zk {
     origin: Origin,
     config: Arc<Config>,
     stats: Arc<ServerStats>,
+    wake_edges: Arc<dyn Fn() + Send + Sync>,
     /// The users who may log in with SASL, or `None` if SASL is not configured.
     users: Option<Arc<sasl::Users>>,
     watches: Watches,
@@ -180,6 +181,7 @@ impl Zk {
             origin,
             config,
             stats,
+            wake_edges: Arc::new(|| ()),
             users: None,
             watches: Watches::default(),
             conns: ById::default(),
@@ -295,6 +297,25 @@ impl Zk {
     fn disconnect_session(&mut self, id: u64, reason: &'static str, sessions: &mut impl SessionAccess<Session>) {
         if let Some(&(conn, _)) = self.conns.get(&id) {
             sessions.with_session(conn, |session, cx| session.on_session_lost(cx, reason));
+        }
+    }
+
+    /// Asks all edges for their lists of watches.
+    fn request_watch_lists(&self) {
+        self.stats.listings.request_watches();
+        (self.wake_edges)();
+        self.list_watches();
+    }
+
+    /// Builds this edge's list of watches, if it has been requested.
+    fn list_watches(&self) {
+        let listings = &self.stats.listings;
+        if let Some(slot) = listings.watches.get(usize::from(self.origin.edge_id())) {
+            slot.fill(listings.last_request(), || {
+                let to_text = |path: &[u8]| String::from_utf8_lossy(path).into_owned();
+                let paths_by_conn = self.watches.by_conn();
+                paths_by_conn.map(|(conn, paths)| (self.session_of(conn), paths.map(to_text).collect())).collect()
+            });
         }
     }
 }
@@ -442,17 +463,9 @@ impl Door for Zk {
         }
     }
 
-    /// Logs the counts of repeated denials, and builds the list of watches if an admin page has requested it.
     fn on_turn(&mut self, now: Nanos) {
         self.audit.flush(now);
-        let listings = &self.stats.listings;
-        if let Some(slot) = listings.watches.get(usize::from(self.origin.edge_id())) {
-            slot.fill(listings.last_request(), || {
-                let to_text = |path: &[u8]| String::from_utf8_lossy(path).into_owned();
-                let paths_by_conn = self.watches.by_conn();
-                paths_by_conn.map(|(conn, paths)| (self.session_of(conn), paths.map(to_text).collect())).collect()
-            });
-        }
+        self.list_watches();
     }
 
     fn deadline(&self) -> Nanos {

@@ -1,11 +1,21 @@
 //! The lists of sessions, ephemeral znodes and watches that the admin pages show. Keeping them up to date would cost too much, so
 //! the thread that owns the data builds them on request.
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Each session's id with a list of znode paths.
 pub type SessionPaths = Vec<(u64, Vec<String>)>;
+
+/// Lists the sessions of each path.
+pub fn sessions_by_path(watches: SessionPaths) -> BTreeMap<String, Vec<i64>> {
+    let mut sessions = BTreeMap::<String, Vec<i64>>::new();
+    for (session, paths) in watches {
+        paths.into_iter().for_each(|path| sessions.entry(path).or_default().push(session as i64));
+    }
+    sessions
+}
 
 /// The data of the `dump` page: the sessions' expiry times and ephemeral znodes.
 #[derive(Debug, Default)]
@@ -46,6 +56,7 @@ impl<T> Slot<T> {
 #[derive(Debug, Default)]
 pub struct Listings {
     last_request: AtomicU64,
+    last_dump_request: AtomicU64,
     pub dump: Slot<Dump>,
     /// Each edge's data watches. Child watches are omitted, as in ZooKeeper.
     pub watches: Vec<Slot<SessionPaths>>,
@@ -58,7 +69,18 @@ impl Listings {
 
     /// Requests all lists and returns the request id.
     pub fn request(&self) -> u64 {
+        let request_id = self.request_watches();
+        self.last_dump_request.fetch_max(request_id, Ordering::Relaxed);
+        request_id
+    }
+
+    /// Requests only the lists of watches, and returns the request id.
+    pub fn request_watches(&self) -> u64 {
         self.last_request.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    pub fn last_dump_request(&self) -> u64 {
+        self.last_dump_request.load(Ordering::Relaxed)
     }
 
     pub fn last_request(&self) -> u64 {
@@ -67,7 +89,11 @@ impl Listings {
 
     /// Whether all lists for this request are ready.
     pub fn are_ready(&self, request_id: u64) -> bool {
-        self.dump.is_ready(request_id) && self.watches.iter().all(|slot| slot.is_ready(request_id))
+        self.dump.is_ready(request_id) && self.are_watches_ready(request_id)
+    }
+
+    pub fn are_watches_ready(&self, request_id: u64) -> bool {
+        self.watches.iter().all(|slot| slot.is_ready(request_id))
     }
 
     pub fn take_watches(&self) -> Option<SessionPaths> {

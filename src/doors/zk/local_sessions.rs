@@ -4,8 +4,8 @@
 //! The client of a local session can reconnect to the same server, but not to another server.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 
 use quorate_base::{Nanos, NodeId};
 use quorate_door::{Consistency, Cx};
@@ -13,7 +13,7 @@ use quorate_realms::tree::jute::Reader;
 use quorate_realms::tree::ops::{Change, MultiOp, MultiOps, kind, op};
 use quorate_realms::tree::read::internal_op;
 
-use super::session::Session;
+use super::session::{Phase, Session};
 use super::{Zk, write_header};
 
 /// Where a session is stored.
@@ -66,6 +66,8 @@ struct LocalSession {
     /// The time at which the session expires if it has no connection.
     expires_at: Nanos,
     has_secret: bool,
+    /// The newest connection has a weak reference to this value. See `LocalSessions::take_over`.
+    owner_token: Arc<()>,
 }
 
 impl LocalSessions {
@@ -89,7 +91,10 @@ impl LocalSessions {
             table.sessions.retain(|_, session| session.connection_count > 0 || now < session.expires_at);
             table.sweep_threshold = 2 * table.sessions.len() + 64;
         }
-        table.sessions.insert(id, LocalSession { connection_count: 1, expires_at: Nanos(0), has_secret });
+        table.sessions.insert(
+            id,
+            LocalSession { connection_count: 1, expires_at: Nanos(0), has_secret, owner_token: Arc::default() },
+        );
         id
     }
 
@@ -103,6 +108,14 @@ impl LocalSessions {
             .filter(|session| session.has_secret == has_secret)
             .map(|session| session.connection_count += 1)
             .is_some()
+    }
+
+    /// Makes a connection the session's owner. The returned token dies when a connection on any edge takes the session over.
+    fn take_over(&self, id: u64) -> Weak<()> {
+        self.table().sessions.get_mut(&id).map_or_else(Weak::new, |session| {
+            session.owner_token = Arc::default();
+            Arc::downgrade(&session.owner_token)
+        })
     }
 
     /// Detaches a closed connection.
@@ -147,8 +160,20 @@ impl Session {
             _ => return false,
         };
         self.scope = Scope::Local;
+        self.owner_token = registry.take_over(self.id);
         self.read_internal(cx, Consistency::Local, internal_op::STATS);
         true
+    }
+
+    /// Closes the connection, and returns true, if its local session has moved to another connection. The realm cannot reject the
+    /// late requests of such a connection, because it does not know the session.
+    pub(super) fn close_if_replaced(&self, cx: &mut Cx<'_>) -> bool {
+        let is_replaced =
+            self.scope == Scope::Local && self.phase == Phase::Open && self.owner_token.strong_count() == 0;
+        if is_replaced {
+            cx.close("the session has a new connection");
+        }
+        is_replaced
     }
 
     /// Upgrades a local session before a request that creates an ephemeral znode.

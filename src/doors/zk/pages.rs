@@ -9,7 +9,7 @@ use quorate_base::Permission;
 use serde_json::{Map, Value, json};
 
 use super::Config;
-use super::listings::{Dump, SessionPaths};
+use super::listings::{Dump, SessionPaths, sessions_by_path};
 use super::stats::{Mode, ServerStats};
 use super::words::{VERSION, monitor_values, round_mean};
 
@@ -95,13 +95,8 @@ fn page_body(command: &str, stats: &ServerStats, config: &Config, now_ms: u64) -
             json!({ "session_id_to_watched_paths": by_session(watches) })
         }
         "watches_by_path" => {
-            let mut sessions_by_path: BTreeMap<String, Vec<i64>> = BTreeMap::new();
-            for (session, session_paths) in stats.listings.take_watches().ok_or(LISTING_TIMED_OUT)? {
-                session_paths
-                    .into_iter()
-                    .for_each(|path| sessions_by_path.entry(path).or_default().push(session as i64));
-            }
-            json!({ "path_to_session_ids": sessions_by_path })
+            let watches = stats.listings.take_watches().ok_or(LISTING_TIMED_OUT)?;
+            json!({ "path_to_session_ids": sessions_by_path(watches) })
         }
         "environment" => json!({
             "zookeeper.version": VERSION,

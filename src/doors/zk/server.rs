@@ -149,6 +149,7 @@ impl Args {
 pub struct Server {
     config: Arc<Config>,
     stats: Arc<ServerStats>,
+    wake_edges: Arc<dyn Fn() + Send + Sync>,
     users: Option<Arc<Users>>,
     proposed_secret: [u8; 32],
 }
@@ -185,11 +186,18 @@ impl quorate_door::Server for Server {
         let mut proposed_secret = [0; 32];
         proposed_secret.as_chunks_mut().0.fill_with(|| (host.random)().to_le_bytes());
         let users = users.transpose()?;
-        Ok(Server { config: Arc::new(config.clone()), stats: Arc::new(stats), users, proposed_secret })
+        Ok(Server {
+            config: Arc::new(config.clone()),
+            stats: Arc::new(stats),
+            wake_edges: host.wake_edges.clone(),
+            users,
+            proposed_secret,
+        })
     }
 
     fn new_door(&self, origin: Origin) -> Zk {
         let mut door = Zk::new(origin, self.config.clone(), self.stats.clone());
+        door.wake_edges = self.wake_edges.clone();
         door.set_sasl_users(self.users.clone());
         door.propose_secret(self.proposed_secret);
         door

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use quorate_base::Nanos;
 use quorate_door::watch::UNSENT_BYTES_MAX;
@@ -51,6 +51,8 @@ pub struct Session {
     pub(super) phase: Phase,
     pub(super) id: u64,
     pub(super) scope: Scope,
+    /// For a local session, a token that lives while this connection owns the session.
+    pub(super) owner_token: Weak<()>,
     pub(super) timeout_ms: i32,
     pub(super) stats: Arc<ConnStats>,
     pub(super) ids: AuthIdSet,
@@ -98,6 +100,7 @@ impl Session {
             phase: Phase::AwaitingHandshake,
             id: 0,
             scope: Scope::Global,
+            owner_token: Weak::new(),
             timeout_ms: 0,
             stats: Arc::new(ConnStats::new(remote_addr, cx.now.as_millis())),
             ids,
@@ -143,7 +146,7 @@ impl Session {
         let mut consumed_bytes = 0;
         let stop_reason = loop {
             let rest = &bytes[consumed_bytes..];
-            if cx.is_closing() || self.phase == Phase::Closing {
+            if cx.is_closing() || self.phase == Phase::Closing || self.close_if_replaced(cx) {
                 consumed_bytes = bytes.len();
                 break StopReason::NeedBytes(1);
             }
@@ -473,7 +476,7 @@ impl Session {
                 self.issued_count = self.issued_count.saturating_sub(1);
                 self.respond_locally(door, cx, request);
             }
-            if !self.issue_next(door, cx) {
+            if self.close_if_replaced(cx) || !self.issue_next(door, cx) {
                 return;
             }
         }

@@ -162,7 +162,7 @@ impl ServerStats {
         self.tree.ephemerals.set(ephemerals);
         self.tree.bytes.set(bytes);
         self.tree.sessions.set(sessions);
-        self.listings.dump.fill(self.listings.last_request(), || {
+        self.listings.dump.fill(self.listings.last_dump_request(), || {
             let to_text = |path: &[u8]| String::from_utf8_lossy(path).into_owned();
             let ephemerals = tree.ephemerals().map(|(session, paths)| (session, paths.map(to_text).collect()));
             Dump { expiries: tree.session_deadlines().collect(), ephemerals: ephemerals.collect() }

@@ -8,6 +8,7 @@ use quorate_base::Nanos;
 use quorate_door::Cx;
 
 use crate::session::{Phase, Session};
+use crate::words::Word;
 use crate::{Zk, idle_timeout};
 
 /// After this long without a leader, the door closes its connections, so that clients look for a server that has a leader.
@@ -15,6 +16,9 @@ const NO_LEADER_TIMEOUT: Nanos = Nanos(1_000_000_000);
 
 impl Session {
     pub fn on_alarm(&mut self, door: &mut Zk, cx: &mut Cx<'_>) {
+        if let Phase::FourLetterWord(word @ (Word::Wchc | Word::Wchp)) = self.phase {
+            return self.poll_watch_lists(door, cx, word);
+        }
         if self.phase != Phase::Open && self.phase != Phase::Closing {
             return cx.close("no handshake within ten seconds");
         }

@@ -429,15 +429,6 @@ impl Watches {
             (conn, paths.iter().map(|path| &path[..]).filter(move |path| self.data_table.modes(path, conn) != 0))
         })
     }
-
-    /// Each path in the data table with the connections that watch it.
-    pub fn by_path(&self) -> impl Iterator<Item = (&[u8], Vec<ConnId>)> {
-        self.data_table.paths.iter().map(|(path, watchers)| {
-            let mut conns = Vec::new();
-            watchers.for_each(|conn, _| conns.push(conn));
-            (&path[..], conns)
-        })
-    }
 }
 
 #[cfg(test)]

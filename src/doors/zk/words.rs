@@ -1,12 +1,13 @@
 //! The four-letter words, in ZooKeeper's formats. A connection that starts with such a word receives a text and is then closed.
 //!
-//! Counters and connection lists cover the whole node. `wchc` and `wchp` list only the watches of the connection's own edge.
+//! Counters and lists cover the whole node. `wchs` counts a path once for each edge that watches it.
 
 use std::fmt::Write;
 
 use serde_json::Value;
 
 use super::Zk;
+use super::listings::{SessionPaths, sessions_by_path};
 use super::stats::{Mode, ServerStats};
 
 /// The version that the door reports: the ZooKeeper release that it imitates, followed by quorate's version. Some tools require
@@ -46,7 +47,7 @@ words! {
     Gtmk "gtmk", Stmk "stmk",
 }
 
-/// The response to a word, or `None` if it needs data from the realm.
+/// The response to a word, or `None` if it needs data from the realm or from other edges.
 pub fn immediate_response(word: Word, door: &Zk, is_serving: bool) -> Option<String> {
     let mut text = String::new();
     match word {
@@ -80,28 +81,27 @@ pub fn immediate_response(word: Word, door: &Zk, is_serving: bool) -> Option<Str
             let _ = writeln!(text, "{connection_count} connections watching {path_count} paths");
             let _ = writeln!(text, "Total watches:{}", stats.sum(|edge| &edge.data_watches));
         }
-        Word::Wchc => {
-            for (conn, paths) in door.watches.by_conn() {
-                let _ = writeln!(text, "0x{:x}", door.session_of(conn));
-                for path in paths {
-                    let _ = writeln!(text, "\t{}", String::from_utf8_lossy(path));
-                }
-            }
-            text.push('\n');
-        }
-        Word::Wchp => {
-            for (path, conns) in door.watches.by_path() {
-                let _ = writeln!(text, "{}", String::from_utf8_lossy(path));
-                for conn in conns {
-                    let _ = writeln!(text, "\t0x{:x}", door.session_of(conn));
-                }
-            }
-            text.push('\n');
-        }
         Word::Hash => {}
         _ => return None,
     }
     Some(text)
+}
+
+/// The response to `wchc` or `wchp`.
+pub fn list_watches(word: Word, watches: SessionPaths) -> String {
+    let mut text = String::new();
+    if word == Word::Wchc {
+        for (session, paths) in watches {
+            let _ = writeln!(text, "0x{session:x}");
+            paths.iter().for_each(|path| _ = writeln!(text, "\t{path}"));
+        }
+    } else {
+        for (path, sessions) in sessions_by_path(watches) {
+            let _ = writeln!(text, "{path}");
+            sessions.iter().for_each(|session| _ = writeln!(text, "\t0x{session:x}"));
+        }
+    }
+    text + "\n"
 }
 
 /// Writes the response to a word that needed data from the realm.

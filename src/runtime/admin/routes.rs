@@ -196,7 +196,7 @@ mod tests {
         let (method, target) = line.split_once(' ').unwrap();
         let request = Request::new(method, target);
         let config = crate::config::Args::default().check(crate::detect_topology()).unwrap();
-        let host = crate::start::host(1);
+        let host = crate::start::host(vec![crate::LoopWaker::new().unwrap()]);
         let doors = Servers::open(&config.doors, &config.listen, &host).unwrap();
         match match_route(&request, &doors).and_then(RouteMatch::into_route) {
             Err(reply) => reply.code.to_string(),

@@ -162,6 +162,7 @@ impl EventLoop {
         if !completion.has_more {
             self.start_accept(listener_index);
         }
+        self.has_accepted = true;
         socket::set_nodelay(fd.as_fd());
         let Ok(from) = socket::peer_addr(fd.as_fd()) else { return }; // The client has disconnected already.
         let listener = self.listeners[listener_index].0;

@@ -88,7 +88,7 @@ impl<'a> Node<'a> {
         let host = Host {
             mover: mover.as_ref().map(|mover| mover.channels.clone()),
             forward_budget: account.forward_budget.clone(),
-            ..start::host(edge_count)
+            ..start::host(wakers[..edge_count].to_vec())
         };
         let doors = open_doors(config, &host)?;
         let balancers = Balancer::for_edges(&wakers[..edge_count], start::clients_max(config));
@@ -161,15 +161,16 @@ impl<'a> Node<'a> {
             setups[Endpoint::Edge(index).loop_index(loops)].balancer = balancer;
         }
         let stage_groups = LoopStages::distribute(loops, self.core, self.edges, self.doors);
-        let mut start_order: Vec<_> = loops.iter().zip(setups).zip(stage_groups).collect();
+        let mut start_order: Vec<_> = loops.iter().zip(setups).zip(stage_groups).enumerate().collect();
         // Loops stop in the order in which they were started. The loop that runs the `order` stage must stop first, because that
         // stage needs the other loops to transfer leadership.
         start_order.rotate_left(Endpoint::Stage(Stage::Order).loop_index(loops));
         let mut threads = LoopThreads::new(runtime);
-        for ((spec, setup), stages) in start_order {
+        for (index, ((spec, setup), stages)) in start_order {
             let tls = self.security.tls.clone();
             let counters = setup.counters.clone();
-            let handshake_budget = self.account.handshake_budget.clone();
+            // Only the first loops have an edge. The others have no client connections.
+            let handshake_budget = self.account.handshake_budgets.get(index).cloned().unwrap_or_default();
             threads.spawn(spec, setup, move || TlsLayer::new(stages, tls, counters, handshake_budget), exit_result)?;
         }
         Ok(threads)

@@ -173,6 +173,7 @@ impl SimCluster {
         configs.etcd.mover.clone_from(&channels);
         let host = Host {
             edge_count: 1,
+            wake_edges: Arc::new(|| ()),
             now,
             wall_ms: || WALL_MS,
             random,

@@ -1,11 +1,14 @@
 //! Tests of local sessions, which exist on one server and are not replicated.
 
-use quorate_doors::zk::{Config, LocalSessionMode, wire};
+use std::sync::Arc;
+
+use quorate_doors::zk::{Config, LocalSessionMode, ServerStats, wire};
+use quorate_realms::machine::OLDEST_LEVEL;
 use quorate_realms::tree::ops::{code, op};
 
 use super::records::*;
 use super::requests::Client;
-use super::setup::world_with;
+use super::setup::{door, world_with, world_with_door};
 use crate::world::World;
 
 fn world(local_sessions: LocalSessionMode) -> World {
@@ -52,4 +55,18 @@ fn a_local_session_can_be_resumed_on_the_same_server() {
     let response = resume(&mut world, client.session);
     assert_eq!(response[4..], client.session.to_be_bytes());
     assert_eq!(resume(&mut world, client.session + 1), [0; 12], "the session is unknown");
+}
+
+#[test]
+fn a_local_session_that_moves_to_another_edge_loses_its_old_connection() {
+    let stats = Arc::new(ServerStats::new(2));
+    let config = Config { local_sessions: LocalSessionMode::On, ..Config::default() };
+    let [mut old_edge, mut new_edge] =
+        [0, 1].map(|id| world_with_door(door(config.clone(), &stats, id), id, OLDEST_LEVEL));
+    let mut client = Client::new(&mut old_edge);
+    let conn = new_edge.connect_zk("10.0.0.7:1000".parse().unwrap());
+    assert!(!new_edge.exchange_zk(conn, &connect_frame(0, 10_000, client.session, &client.password)).1);
+    client.send(&mut old_edge, op::CREATE, &create_record("/late"));
+    old_edge.run_until_idle();
+    assert_eq!((old_edge.take_output(client.conn).1, old_edge.machine().tree().zxid()), (true, 0));
 }

@@ -46,7 +46,7 @@ impl MemoryTracker {
     }
 
     fn exceeds_share(&self) -> bool {
-        self.usage.total() > self.account.guaranteed_bytes()
+        self.usage.total() > self.account.guaranteed_bytes(self.edge_id)
     }
 
     pub fn deadline(&self, now: Nanos) -> Nanos {
@@ -71,6 +71,7 @@ impl Connections {
         if !self.memory.exceeds_share() {
             return;
         }
+        self.memory.account.publish_connections(self.memory.edge_id, self.memory.usage);
         let allowed_bytes = self.memory.account.allowed_bytes(self.memory.edge_id);
         if self.memory.usage.total() <= allowed_bytes {
             return;
