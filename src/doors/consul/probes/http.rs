@@ -9,6 +9,8 @@ use crate::definitions::OUTPUT_MAX;
 /// The headers that a check may not set. By changing the framing, a check could make the target parse the body as a second
 /// request, which would lack `CHECK_HEADER`. `Host` is listed because it is sent as `HttpRequest::host`.
 const RESERVED_HEADERS: [&str; 5] = ["Host", "Connection", "Content-Length", "Transfer-Encoding", "Expect"];
+/// The headers that are not sent on after a redirect to another host.
+const HOST_BOUND_HEADERS: [&str; 5] = ["Host", "Authorization", "Proxy-Authorization", "Cookie", "Cookie2"];
 const REDIRECTS_MAX: u32 = 10;
 
 #[derive(Clone, Debug, Default)]
@@ -59,12 +61,21 @@ impl Url {
 
     /// Resolves a redirect's `Location` against this URL.
     fn join(&self, target: &str) -> Option<Url> {
-        if target.contains("://") {
+        let target = target.split('#').next()?;
+        if target.split(['/', '?']).next()?.contains(':') {
             return Url::parse(target);
         }
-        let directory = &self.path[..self.path.rfind('/')? + 1];
-        let path = if target.starts_with('/') { target.into() } else { format!("{directory}{target}") };
-        Some(Url { path, ..self.clone() })
+        if target.starts_with("//") {
+            return Url::parse(&format!("{}:{target}", if self.is_tls { "https" } else { "http" }));
+        }
+        let (base_path, (path, query)) =
+            (self.path.split('?').next()?, target.split_at(target.find('?').unwrap_or(target.len())));
+        let path = match path {
+            "" => base_path.into(),
+            _ if path.starts_with('/') => remove_dot_segments(path),
+            _ => remove_dot_segments(&format!("{}/{path}", base_path.rsplit_once('/')?.0)),
+        };
+        Some(Url { path: path + query, ..self.clone() })
     }
 
     /// The path and the query, with percent escapes for the bytes that a request line may not contain.
@@ -80,6 +91,20 @@ impl Url {
         let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
         if self.port == if self.is_tls { 443 } else { 80 } { host } else { format!("{host}:{}", self.port) }
     }
+}
+
+/// Resolves `.` and `..` in an absolute path.
+fn remove_dot_segments(path: &str) -> String {
+    let mut segments = Vec::new();
+    for segment in path.split('/').skip(1) {
+        match segment {
+            "." => {}
+            ".." => _ = segments.pop(),
+            _ => segments.push(segment),
+        }
+    }
+    segments.extend((path.ends_with("/.") || path.ends_with("/..")).then_some(""));
+    format!("/{}", segments.join("/"))
 }
 
 /// Splits an address into host and port. `default_port` applies if the address has no port.
@@ -129,6 +154,10 @@ impl HttpProbe {
             if code < 307 && self.method != "HEAD" {
                 self.method = "GET".into();
                 self.body.clear();
+            }
+            if !url.host.eq_ignore_ascii_case(&self.current_url.host) {
+                self.headers
+                    .retain(|(name, _)| !HOST_BOUND_HEADERS.iter().any(|bound| bound.eq_ignore_ascii_case(name)));
             }
             self.current_url = url;
             self.redirect_count += 1;
@@ -226,6 +255,31 @@ mod tests {
             HttpProbe { method: format!("GET /{line}"), ..http_probe("http://a/") },
         ] {
             assert!(matches!(probe.on_event(Event::Started), Step::Done("critical", _)), "{probe:?}");
+        }
+    }
+
+    #[test]
+    fn relative_locations_are_resolved() {
+        let base = Url::parse("https://a/b/c?x=/y").unwrap();
+        for (location, expected) in [
+            ("/login?next=http://z/", "https://a/login?next=http://z/"),
+            ("//d:8/e", "https://d:8/e"),
+            ("../../f/./g/..", "https://a/f/"),
+            ("h#i", "https://a/b/h"),
+            ("?j", "https://a/b/c?j"),
+        ] {
+            assert_eq!(base.join(location), Url::parse(expected), "{location}");
+        }
+    }
+
+    #[test]
+    fn credentials_do_not_follow_a_redirect_to_another_host() {
+        let credentials = ("authorization".to_owned(), "secret".to_owned());
+        let mut probe = HttpProbe { headers: vec![credentials.clone()], ..http_probe("http://a/") };
+        probe.on_event(Event::Started);
+        for (location, is_sent) in [("https://A/b", true), ("http://other/", false)] {
+            probe.on_event(redirect(location));
+            assert_eq!(probe.request().headers.contains(&credentials), is_sent, "{location}");
         }
     }
 
