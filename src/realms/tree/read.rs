@@ -49,6 +49,9 @@ const QUERY_BASE_VISITS: usize = 2;
 /// The maximum size of a query's response. Clients and the output buffer of a connection have lower limits of their own.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
+/// A `multiRead` fails if a part would begin after this many bytes of results. A small request can repeat a large znode.
+const MULTI_READ_BYTES_MAX: usize = 8 << 20;
+
 /// A `multiRead` fails once it has scanned more znodes than this. In a large tree, the limit rises to three times the number of
 /// znodes, because one listing with names, `Stat`s and data scans its znodes three times.
 const SCANNED_NODES_MAX: u64 = 500_000;
@@ -244,7 +247,9 @@ impl Tree {
             let Some(part) = parts.next() else { break };
             let part = part?;
             if cursor.key.is_empty() {
-                if cursor.scanned_records > SCANNED_NODES_MAX.max(3 * self.store.tables[table::NODES].len()) {
+                if cursor.scanned_records > SCANNED_NODES_MAX.max(3 * self.store.tables[table::NODES].len())
+                    || start_len - cursor.response_offset > MULTI_READ_BYTES_MAX
+                {
                     return Err(code::SYSTEM_ERROR);
                 }
                 cursor.part_result_offset = start_len - cursor.response_offset;

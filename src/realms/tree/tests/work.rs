@@ -94,6 +94,20 @@ fn a_multi_read_does_not_scan_without_limit() {
     assert_eq!(list_repeatedly(&world, ephemeral_only, 300), code::SYSTEM_ERROR);
 }
 
+#[test]
+fn a_multi_read_does_not_repeat_a_large_znode_without_limit() {
+    let world = world_with_tree(500_000, 0);
+    for (times, expected) in [(16, code::OK), (20, code::SYSTEM_ERROR)] {
+        let mut record = Vec::new();
+        for _ in 0..times {
+            multi::write_header(op::GET_DATA, -1, &mut record);
+            record.extend(read_record("/t"));
+        }
+        multi::write_end(&mut record);
+        assert_eq!(world.query(op::MULTI_READ, &record).0, expected);
+    }
+}
+
 /// When a part fails, it discards the output that it wrote in earlier turns. The response then shrinks during a turn, which the
 /// query must tolerate.
 #[test]
