@@ -70,8 +70,8 @@ keys! {
         pub peer_secret_optional: bool,
         /// Address of the admin port [default: 127.0.0.1:7470]
         pub admin: SocketAddr,
-        /// A client that may view status, metrics and connections at the admin port: a certificate's subject, as `openssl x509
-        /// -noout -subject -nameopt RFC2253` prints it, or `anybody`. Repeat the flag for more subjects [default without any
+        /// A client that may view status, metrics and connections at the admin port: a certificate's subject, in the RFC 2253
+        /// form that the admin port prints in a denial, or `anybody`. Repeat the flag for more subjects [default without any
         /// of the three lists: on loopback all clients are viewers, and other permissions need the file admin-token of the data
         /// directory; elsewhere clients have only /healthz and /readyz]
         #[arg(value_name = "SUBJECT")]
@@ -214,6 +214,7 @@ impl Config {
 
 /// The largest configurable number of client connections.
 const CONNECTIONS_MAX: usize = 1 << 20;
+const TIMEOUT_MS_MAX: u64 = 3_600_000;
 
 impl Args {
     pub fn from_toml(text: &str) -> Result<Args, ConfigError> {
@@ -224,7 +225,10 @@ impl Args {
         let flags = Args::augment_args(clap::Command::new("serve"));
         let is_known = |key: &String| flags.get_arguments().any(|flag| flag.get_long() == Some(key));
         match text.parse::<toml::Table>().map_err(to_config_error)?.keys().find(|key| !is_known(key)) {
-            Some(key) => Err(config_error("file", format!("unknown field `{key}`; see `quorate serve --help`"))),
+            Some(key) => Err(config_error(
+                "file",
+                format!("unknown field `{key}`; see `quorate serve --help` and docs/upgrading.md"),
+            )),
             None => Ok(Args { doors, ..args }),
         }
     }
@@ -357,7 +361,12 @@ impl Args {
         }
         let heartbeat = self.heartbeat_ms.unwrap_or(100);
         let election_timeout = self.election_timeout_ms.unwrap_or(900);
-        if heartbeat == 0 || election_timeout < 3 * heartbeat {
+        for (key, value) in [("heartbeat-ms", heartbeat), ("election-timeout-ms", election_timeout)] {
+            if !(1..=TIMEOUT_MS_MAX).contains(&value) {
+                return Err(config_error(key, format!("from 1 to {TIMEOUT_MS_MAX}")));
+            }
+        }
+        if election_timeout < 3 * heartbeat {
             let reason = format!(
                 "{election_timeout} is less than three heartbeats of {heartbeat} ms: one late packet would depose the leader"
             );

@@ -61,11 +61,12 @@ pub fn for_new_directory(config: &Config) -> Result<DiskSpace, StartError> {
 /// full, because a node must be able to start on a full disk.
 pub fn for_existing_directory(config: &Config, disk: &mut impl BlockingDisk) -> Result<DiskSpace, StartError> {
     let (limit, _) = measure(&config.data_dir, config.disk_limit).map_err(|error| measure_error(config, error))?;
-    // Use the default segment size if the superblock is unreadable. Opening the directory reports that error later.
-    let segment_bytes = superblock::choose_newest(&superblock::read(disk))
-        .map_or(Params::default().segment_bytes, |superblock| superblock.segment_bytes);
+    // If the superblock is unreadable, the size of the log is unknown. Opening the directory reports that error later.
+    let superblock = superblock::choose_newest(&superblock::read(disk)).ok();
+    let segment_bytes =
+        superblock.as_ref().map_or(Params::default().segment_bytes, |superblock| superblock.segment_bytes);
     let min_limit = DiskSpace::min_disk_limit(segment_bytes);
-    if let Some(configured_limit) = config.disk_limit.filter(|configured_limit| *configured_limit < min_limit) {
+    if let Some(configured_limit) = config.disk_limit.filter(|limit| superblock.is_some() && *limit < min_limit) {
         return Err(too_small_error(config, configured_limit, LimitTooSmall { required_bytes: min_limit }));
     }
     DiskSpace::new(limit.max(min_limit), segment_bytes).map_err(|error| too_small_error(config, limit, error))

@@ -103,6 +103,8 @@ fn invalid_settings_are_rejected_with_a_remedy() {
         ("disk = '20 apples'", "file", "such as 500M"),
         ("disk = '99999999999G'", "file", "such as 500M"),
         ("max-connections = 0", "max-connections", "from 1"),
+        ("election-timeout-ms = 9223372036854775807", "election-timeout-ms", "from 1"),
+        ("heartbeat-ms = 0", "heartbeat-ms", "from 1"),
         ("election-timeout-ms = 100", "election-timeout-ms", "three heartbeats"),
         ("hold-feature-level = 2", "hold-feature-level", "at least 3"),
         ("log = 'loud'", "log", "one of error"),
