@@ -53,6 +53,7 @@ use tokio::task::{LocalSet, spawn_local};
 use tokio::{net, runtime, time};
 
 use crate::config::SharedPermissions;
+use crate::descriptors::{self, Purpose};
 use crate::key_ring::KeyRing;
 use crate::reload::ReloadErrors;
 use crate::waker::LoopWaker;
@@ -138,6 +139,9 @@ async fn serve(listener: Option<net::TcpListener>, server: Rc<Server>) {
             time::sleep(Duration::from_millis(100)).await; // For example, too many files are open.
             continue;
         };
+        if !descriptors::is_allowed(&stream, Purpose::Cluster) {
+            continue;
+        }
         let (server, admission) = (server.clone(), admission.clone());
         spawn_local(async move { transport::serve(server, admission.admit(), stream, from).await });
     }

@@ -145,11 +145,9 @@ impl DataDir {
     /// Opens a file for direct I/O. A completed write is durable, together with all metadata needed to read it. The next process
     /// that opens the directory waits until this handle is closed and the kernel has completed all I/O on it.
     pub fn open_file(&self, file: ports::File) -> io::Result<File> {
-        let handle = OpenOptions::new()
-            .read(true)
-            .write(!self.is_read_only)
-            .custom_flags(libc::O_DIRECT | libc::O_DSYNC)
-            .open(self.path_of(file))?;
+        let mut options = OpenOptions::new();
+        options.read(true).write(!self.is_read_only).custom_flags(libc::O_DIRECT | libc::O_DSYNC);
+        let handle = open_with_retry(&options, &self.path_of(file))?;
         if !self.is_read_only {
             late_writes::lock_for_writing(&handle)?;
         }
@@ -217,7 +215,7 @@ impl DataDir {
             }
             fs::rename(self.path_of(file), &path)?;
             self.sync()?;
-            let handle = OpenOptions::new().write(true).open(&path)?;
+            let handle = open_with_retry(OpenOptions::new().write(true), &path)?;
             let current_len = handle.metadata()?.len();
             Ok(Some(ShrinkingFile { file, path: path.clone(), handle, current_len, target_len: None }))
         };
@@ -229,7 +227,7 @@ impl DataDir {
     pub fn begin_truncate(&self, file: ports::File, len: u64) -> Result<Option<ShrinkingFile>, DiskFault> {
         let attempt = || {
             let path = self.path_of(file);
-            let handle = OpenOptions::new().write(true).open(&path)?;
+            let handle = open_with_retry(OpenOptions::new().write(true), &path)?;
             let current_len = handle.metadata()?.len();
             if current_len <= len {
                 reserve_space(&handle, len);
@@ -243,7 +241,7 @@ impl DataDir {
     /// Renames `SPARE_FILE` to `file`, or returns false if there is no spare. First cuts off the last page, which holds the old
     /// snapshot's trailer, so that recovery cannot mistake the file for that snapshot.
     fn take_spare(&self, file: ports::File) -> io::Result<bool> {
-        let spare = match OpenOptions::new().write(true).open(self.spare_path()) {
+        let spare = match open_with_retry(OpenOptions::new().write(true), &self.spare_path()) {
             Ok(spare) => spare,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
             Err(e) => return Err(e),
@@ -259,7 +257,7 @@ impl DataDir {
 
     /// Creates `SPARE_FILE`, which reserves space for the first snapshot in case other programs fill the file system.
     pub fn create_spare(&self) -> io::Result<()> {
-        let spare = private_options().open(self.spare_path())?;
+        let spare = open_with_retry(&private_options(), &self.spare_path())?;
         reserve_space(&spare, 0);
         self.sync()
     }
@@ -274,7 +272,7 @@ impl DataDir {
 
     fn write_zeroed(&self, file: ports::File, len: u64, is_throttled: bool) -> io::Result<()> {
         let (final_path, temp_path) = (self.path_of(file), self.temp_path(file));
-        let temp_file = private_options().truncate(true).custom_flags(libc::O_DIRECT).open(&temp_path)?;
+        let temp_file = open_with_retry(private_options().truncate(true).custom_flags(libc::O_DIRECT), &temp_path)?;
         late_writes::lock_for_writing(&temp_file)?;
         let chunk_bytes = if is_throttled { FILL_CHUNK_BYTES } else { FAST_FILL_CHUNK_BYTES };
         let zeros = BlockMut::zeroed(chunk_bytes.min(len as usize)).freeze();
@@ -420,6 +418,14 @@ pub fn retry_while_busy<T>(mut attempt: impl FnMut() -> T, is_busy: impl Fn(&T) 
         std::thread::sleep(Duration::from_millis(50));
     }
     attempt()
+}
+
+/// Opens a file. A burst of connections can take all descriptors for a moment, until the loop that accepted them has closed them.
+fn open_with_retry(options: &OpenOptions, path: &Path) -> io::Result<File> {
+    retry_while_busy(
+        || options.open(path),
+        |result| matches!(result, Err(error) if error.raw_os_error() == Some(libc::EMFILE)),
+    )
 }
 
 /// Whether this is the name of a temporary file of a node, or of `quorate doctor`.

@@ -37,7 +37,7 @@ use crate::round::{RoundTimer, SHUTDOWN_TIMEOUT};
 use crate::setup::{LoopSetup, PEERS_MAX};
 use crate::socket::close_reason;
 use crate::waker::LoopWaker;
-use crate::{clock, late_writes, socket};
+use crate::{clock, descriptors, late_writes, socket};
 
 const RECEIVE_BUFFER_BYTES: usize = 16 << 10;
 const LINGER: Duration = Duration::from_nanos(socket::LINGER.0);
@@ -319,10 +319,14 @@ impl Executor {
         match event {
             Event::Accepted(listener, stream) => {
                 let Ok(from) = stream.peer_addr() else { return };
-                if listener != ports::Listener::PEERS {
-                    // SAFETY: the stream owns the descriptor and outlives this borrow.
-                    let fd = unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) }.try_clone_to_owned();
-                    if let Some(client) = fd.ok().and_then(|fd| self.balancer.assign(listener, fd, from)) {
+                // SAFETY: the stream owns the descriptor and outlives this borrow.
+                let fd = unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) };
+                if !descriptors::is_allowed(fd, listener.into()) {
+                    self.counters.accepts_rejected.add(1);
+                } else if listener != ports::Listener::PEERS {
+                    let duplicate =
+                        fd.try_clone_to_owned().ok().filter(|fd| descriptors::is_allowed(fd, listener.into()));
+                    if let Some(client) = duplicate.and_then(|fd| self.balancer.assign(listener, fd, from)) {
                         self.add_client(now, client, stage_group);
                     }
                 } else if let Some(conn) = self.insert(stream, true) {

@@ -16,6 +16,7 @@ pub mod config;
 #[cfg(test)]
 mod contract;
 mod datagrams;
+mod descriptors;
 mod dir;
 pub mod disk_space;
 mod entropy;

@@ -19,6 +19,7 @@ use rustix::io::Errno;
 use rustix::net::{self, Shutdown};
 use rustls::ClientConfig;
 
+use crate::descriptors::{self, Purpose};
 use crate::http_client::{self, HttpRequest, Limits, Response};
 
 const STACK_BYTES: usize = 256 << 10;
@@ -105,10 +106,14 @@ impl Interrupter {
         })
     }
 
+    /// Registers a new socket. Fails if the probe is cancelled, or if the node cannot spare the descriptors.
     fn watch(&mut self, socket: impl AsFd) -> io::Result<()> {
         if let Some(cancel) = &self.cancel {
             let socket = Arc::downgrade(self.socket.insert(socket.as_fd().try_clone_to_owned()?.into()));
             cancel.on_cancel(move || _ = socket.upgrade().map(|socket| net::shutdown(socket, Shutdown::Both)));
+        }
+        if !descriptors::is_allowed(self.socket.as_ref().map_or(socket.as_fd(), AsFd::as_fd), Purpose::Client) {
+            return Err(Errno::MFILE.into());
         }
         if self.is_cancelled() { Err(ErrorKind::ConnectionAborted.into()) } else { Ok(()) }
     }

@@ -11,13 +11,11 @@ use quorate_pipeline::channel::ChannelWaker;
 use quorate_pipeline::peer::Secrets;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::client_table::EVICTED_MAX;
 use crate::config::{Config, Runtime};
 use crate::dir::retry_while_busy;
 use crate::entropy::random;
-use crate::setup::PEERS_MAX;
 use crate::start_error::StartError;
-use crate::{LoopWaker, clock, kernel, probes, reload::Reloader};
+use crate::{LoopWaker, clock, descriptors, kernel, probes, reload::Reloader};
 
 /// Returns the number of receive buffers per loop. With io_uring, the buffers are locked memory, so all loops together get 1 MiB,
 /// but each loop gets at least 8 buffers.
@@ -32,9 +30,6 @@ pub fn locked_bytes(loop_count: usize) -> usize {
     loop_count * kernel::footprint(buffer_count(Runtime::IoUring, loop_count))
 }
 
-/// The number of file descriptors that are reserved for peers, the log, snapshots and the admin port.
-const RESERVED_FILES: u64 = PEERS_MAX as u64 + 256;
-
 /// The default limit of client connections. This limit leaves room for the 10,000 blocking queries that a Consul
 /// deployment can have at one node.
 const DEFAULT_CLIENTS_MAX: usize = 50_000;
@@ -42,19 +37,9 @@ const DEFAULT_CLIENTS_MAX: usize = 50_000;
 /// At startup, the node logs a warning if the limit of open files allows fewer than this many client connections.
 const CLIENTS_WARN_THRESHOLD: usize = 10_000;
 
-/// Returns the number of file descriptors that clients cannot use. Each further loop needs a few for itself, and some for the
-/// connections that it has evicted.
-fn reserved_files(config: &Config) -> u64 {
-    RESERVED_FILES + ((config.loops.len() - 1) * (EVICTED_MAX + 8)) as u64
-}
-
-fn files_needed(clients: usize, config: &Config) -> u64 {
-    clients as u64 + reserved_files(config)
-}
-
 /// Returns the recommended limit of open files for a node with this configuration.
 pub fn recommended_file_limit(config: &Config) -> u64 {
-    files_needed(config.connections_max.unwrap_or(CLIENTS_WARN_THRESHOLD), config)
+    descriptors::file_limit_for(config.connections_max.unwrap_or(CLIENTS_WARN_THRESHOLD))
 }
 
 /// Returns the number of files that this process may have open.
@@ -64,9 +49,8 @@ pub fn files_max() -> u64 {
 
 /// Returns the limit of client connections: the configured number, or fewer if the limit of open files is too low for it.
 pub fn clients_max(config: &Config) -> usize {
-    let file_limit = files_max();
-    let client_files = file_limit - reserved_files(config).min(file_limit / 2);
-    config.connections_max.unwrap_or(DEFAULT_CLIENTS_MAX).min(client_files as usize)
+    let (_, hard_limit) = get_rlimit(Resource::Nofile);
+    config.connections_max.unwrap_or(DEFAULT_CLIENTS_MAX).min(descriptors::clients_within(hard_limit))
 }
 
 /// Each edge has caches and buffers of its own, and its share of the clients' memory must hold several of the largest requests.
@@ -78,9 +62,7 @@ const CLIENTS_PER_EDGE_MIN: usize = 64;
 /// operator if it has removed any.
 pub fn limit_edges(config: &mut Config) -> Option<String> {
     let memory_bytes = config.memory_limit.unwrap_or_else(crate::budget::default);
-    let client_files = usize::try_from(get_rlimit(Resource::Nofile).1 / 2).unwrap_or(usize::MAX);
-    let clients = config.connections_max.unwrap_or(DEFAULT_CLIENTS_MAX).min(client_files);
-    let edges_max = ((memory_bytes / MEMORY_PER_EDGE) as usize).min(clients / CLIENTS_PER_EDGE_MIN).max(1);
+    let edges_max = ((memory_bytes / MEMORY_PER_EDGE) as usize).min(clients_max(config) / CLIENTS_PER_EDGE_MIN).max(1);
     let edge_count = quorate_pipeline::layout::edge_count(&config.loops);
     (edge_count > edges_max).then(|| {
         config.loops.drain(edges_max..edge_count);
@@ -105,12 +87,13 @@ pub fn check_host(config: &Config) -> Result<Runtime, StartError> {
             }
         },
     };
-    let (soft_limit, hard_limit) = get_rlimit(Resource::Nofile);
-    let target_limit = files_needed(config.connections_max.unwrap_or(DEFAULT_CLIENTS_MAX), config).min(hard_limit);
-    if soft_limit < target_limit {
-        set_soft_limit(Resource::Nofile, target_limit);
-    }
+    let (_, hard_limit) = get_rlimit(Resource::Nofile);
+    set_soft_limit(Resource::Nofile, hard_limit);
+    descriptors::set_file_limit(files_max());
     let recommended_limit = recommended_file_limit(config);
+    if hard_limit < descriptors::FILE_LIMIT_MIN {
+        return Err(StartError::FileLimit { limit: hard_limit, recommended_limit });
+    }
     if hard_limit < recommended_limit {
         tracing::warn!(
             "at most {hard_limit} files may be open, so this node accepts fewer clients than configured; raise the limit with \

@@ -33,6 +33,12 @@ pub enum StartError {
     )]
     Memlock { loops: usize, limit_kib: u64, required_kib: u64 },
     #[error(
+        "at most {limit} files may be open, but a node needs {}; raise the limit with `ulimit -Hn {recommended_limit}` \
+         (LimitNOFILE= in a systemd unit)",
+        crate::descriptors::FILE_LIMIT_MIN
+    )]
+    FileLimit { limit: u64, recommended_limit: u64 },
+    #[error(
         "the {door} port {address} is in use; find the process with `ss -lntup sport = :{}`, or pass another --{door}", .address.port()
     )]
     PortInUse { door: &'static str, address: SocketAddr },

@@ -1,9 +1,10 @@
 //! Tests of startup errors caused by the environment. Each error must state what is missing, where, and how to fix it.
 
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, setrlimit};
 use testkit::seccomp::forbid_io_uring;
@@ -110,6 +111,32 @@ fn a_low_locked_memory_limit_is_reported_with_the_figure() {
     // SAFETY: the closure makes one system call and does not allocate, so it may run between fork and exec.
     unsafe { command.pre_exec(move || Ok(setrlimit(Resource::Memlock, Rlimit { current: limit, maximum: limit })?)) };
     assert_contains(&expect_exit(1, &mut command), &["locked memory", "the limit is 64", "ulimit -l", "LimitMEMLOCK"]);
+}
+
+/// Connections without credentials once took all descriptors, and the node halted when it opened the next segment of its log.
+#[test]
+fn idle_connections_leave_descriptors_for_the_log() {
+    let tmp = temp_dir();
+    let mut server = Server::cluster(tmp.path(), 1).remove(0);
+    server.launcher = Box::new(|| {
+        let (mut command, limit) = (quorate(&[]), Some(1024));
+        // SAFETY: the closure makes one system call and does not allocate, so it may run between fork and exec.
+        unsafe {
+            command.pre_exec(move || Ok(setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit })?))
+        };
+        command
+    });
+    server.listen("etcd").set("disk", "200M").start();
+    let (mut client, mut streams) = (server.client(), Vec::new());
+    for (listener, count) in [("etcd", 520), ("admin", 128), ("peer", 450)] {
+        for _ in 0..count {
+            streams.push(TcpStream::connect(server.address(listener)).unwrap());
+            std::thread::sleep(Duration::from_micros(300)); // A faster client would overflow the listener's backlog.
+        }
+    }
+    let open_count = std::fs::read_dir(format!("/proc/{}/fd", server.pid)).unwrap().count();
+    assert!(open_count < 950, "{open_count} descriptors are open");
+    (0..40).for_each(|_| _ = client.put(b"key", &[7; 500_000]).unwrap());
 }
 
 #[test]

@@ -13,7 +13,7 @@ use crate::event_loop::sockets::{ConnClass, Phase};
 use crate::event_loop::{EventLoop, LocalEvent};
 use crate::kernel::{BufferPool, Completion, Request, RequestKind};
 use crate::socket::{ACCEPT_BACKOFF, LINGER};
-use crate::{clock, socket};
+use crate::{clock, descriptors, socket};
 
 /// The maximum size of a *small* send. Such a send fits into the socket buffer immediately, unless the receiver has stalled.
 const SMALL_SEND_BYTES_MAX: usize = 16 << 10;
@@ -166,7 +166,9 @@ impl EventLoop {
         socket::set_nodelay(fd.as_fd());
         let Ok(from) = socket::peer_addr(fd.as_fd()) else { return }; // The client has disconnected already.
         let listener = self.listeners[listener_index].0;
-        if listener == Listener::PEERS {
+        if !descriptors::is_allowed(&fd, listener.into()) {
+            self.counters.accepts_rejected.add(1);
+        } else if listener == Listener::PEERS {
             self.add_peer(now, fd, from, stage_group);
         } else if let Some(client) = self.balancer.assign(listener, fd, from) {
             self.add_client(now, client, stage_group);
