@@ -57,7 +57,7 @@ pub struct EventLoop {
     datagrams: DatagramSockets,
     /// A reusable buffer for received datagrams.
     received_datagrams: Datagrams,
-    /// Closing connections, with the deadline at which each is aborted. The delay is constant, so the queue is sorted.
+    /// Closing and half-closed connections, with the deadline at which each ends. The delay is constant, so the queue is sorted.
     close_deadlines: VecDeque<(Nanos, ConnId)>,
     /// The outgoing connections that are still being established, each with its deadline, earliest first.
     dial_deadlines: VecDeque<(Nanos, ConnId)>,

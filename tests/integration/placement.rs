@@ -1,7 +1,7 @@
 //! Tests how a node with several cores places its connections and threads.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{Shutdown, TcpStream};
 
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -70,6 +70,7 @@ fn four_letter_words_list_the_watches_of_all_edges() {
         let mut stream = TcpStream::connect(server.address("zk")).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.write_all(word.as_bytes()).unwrap();
+        stream.shutdown(Shutdown::Write).unwrap(); // As `echo wchc | nc` does.
         let text = std::io::read_to_string(stream).unwrap();
         assert_eq!(text.matches("0x").count(), 3, "{word}: {text}");
     }

@@ -261,6 +261,7 @@ impl EventLoop {
         if let Some(id) = completion.buffer_id {
             let bytes = buffers.bytes(id, completion.result.max(0) as usize);
             self.counters.bytes_in.add(bytes.len() as u64);
+            socket.received_bytes += bytes.len() as u64;
             if socket.phase == Phase::Open && !bytes.is_empty() {
                 if socket.is_paused && !socket.delivers_while_paused || !socket.paused_input.is_empty() {
                     socket.paused_input.extend_from_slice(bytes);
@@ -272,6 +273,10 @@ impl EventLoop {
             buffers.release(id);
         }
         match -completion.result {
+            0 if self.sockets.get_mut(slot).defers_end_of_input() => {
+                self.sockets.get_mut(slot).is_half_closed = true;
+                return self.close_deadlines.push_back((clock::now().plus(LINGER), self.sockets.conn_id(slot)));
+            }
             0 => self.on_closed(now, slot, CloseReason::Closed, stage_group),
             ..0 | libc::ECANCELED => {}
             libc::ENOBUFS => self.counters.buffer_shortages.add(1),
@@ -405,6 +410,8 @@ impl EventLoop {
             let socket = self.sockets.get_mut(conn.slot);
             if socket.generation == conn.generation && socket.phase == Phase::Closing {
                 self.mark_dead(conn.slot);
+            } else if socket.generation == conn.generation && socket.phase == Phase::Open && !socket.is_receiving {
+                self.start_receive(conn.slot); // The connection is half-closed, so this request reports its end again.
             }
         }
         while let Some(conn) = pop_expired(&mut self.dial_deadlines, now) {

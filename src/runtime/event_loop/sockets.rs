@@ -59,6 +59,9 @@ pub struct Socket {
     pub delivers_while_paused: bool,
     /// Why the connection has ended, if the stage group has not been told yet because `paused_input` must be delivered first.
     pub close_reason: Option<CloseReason>,
+    pub received_bytes: u64,
+    /// Whether the end of the input has been ignored once. See `Socket::defers_end_of_input`.
+    pub is_half_closed: bool,
     pub is_sending: bool,
     /// The buffer being sent. Its first `sent_bytes` bytes have been written.
     pub send_buffer: Vec<u8>,
@@ -67,7 +70,17 @@ pub struct Socket {
     pub address: Option<Box<RawAddr>>,
 }
 
+/// The maximum size of a command that a shell pipes into a connection, such as `ruok` and a line end.
+const SHELL_COMMAND_BYTES_MAX: u64 = 8;
+
 impl Socket {
+    /// Whether the connection stays open for a while after its input has ended. Programs such as `nc` close their sending side
+    /// right after a short command, and then wait for the response.
+    pub fn defers_end_of_input(&self) -> bool {
+        let is_unanswered = (1..=SHELL_COMMAND_BYTES_MAX).contains(&self.received_bytes) && self.sent_bytes == 0;
+        self.class == ConnClass::Client && self.phase == Phase::Open && is_unanswered && !self.is_half_closed
+    }
+
     pub fn fd(&self) -> RawFd {
         self.borrow_fd().as_raw_fd()
     }
