@@ -26,16 +26,29 @@ pub fn default() -> u64 {
 
 fn available_memory(read: impl Fn(&Path) -> Option<String>) -> u64 {
     let parse_total_kib = |text: String| text.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse::<u64>().ok();
-    let mut min_limit = read(Path::new("/proc/meminfo")).and_then(parse_total_kib).map_or(u64::MAX, |kib| kib << 10);
+    let total = read(Path::new("/proc/meminfo")).and_then(parse_total_kib).map_or(u64::MAX, |kib| kib << 10);
+    total.min(cgroup_limit(read, "memory", "memory.limit_in_bytes"))
+}
+
+/// Returns the number of threads that this process's user or cgroup may have.
+pub(crate) fn thread_limit() -> u64 {
+    let user_limit = rustix::process::getrlimit(rustix::process::Resource::Nproc).current.unwrap_or(u64::MAX);
+    user_limit.min(cgroup_limit(|path| std::fs::read_to_string(path).ok(), "pids", "pids.max"))
+}
+
+/// Returns the limit that a cgroup controller sets for this process. `v1_file` is the limit's file in version 1 of cgroups.
+fn cgroup_limit(read: impl Fn(&Path) -> Option<String>, controller: &str, v1_file: &str) -> u64 {
+    let (mut min_limit, v2_file) = (u64::MAX, format!("{controller}.max"));
     for line in read(Path::new("/proc/self/cgroup")).unwrap_or_default().lines() {
         let (mount, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-            [_, "", group] => ("/sys/fs/cgroup", "memory.max", group),
-            [_, "memory", group] => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
+            [_, "", group] => ("", &v2_file[..], group),
+            [_, name, group] if name == controller => (controller, v1_file, group),
             _ => continue,
         };
+        let mount = Path::new("/sys/fs/cgroup").join(mount);
         // The limits of all ancestor cgroups apply too. The file of an unlimited cgroup contains "max".
         for group in Path::new(group.trim_start_matches('/')).ancestors() {
-            let limit = read(&Path::new(mount).join(group).join(file)).and_then(|text| text.trim().parse().ok());
+            let limit = read(&mount.join(group).join(file)).and_then(|text| text.trim().parse().ok());
             min_limit = min_limit.min(limit.unwrap_or(u64::MAX));
         }
     }

@@ -44,6 +44,7 @@ mod setup;
 mod socket;
 mod start;
 mod start_error;
+mod thread_quota;
 mod threads;
 mod tls_layer;
 mod topology;

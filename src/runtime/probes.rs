@@ -9,11 +9,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use quorate_doors::probe::{
-    AddressPolicy, CancelToken, Endpoint, Event, HttpResponse, Probe, RUNNING_MAX, Step, TlsOptions,
-};
+use quorate_doors::probe::{AddressPolicy, CancelToken, Endpoint, Event, HttpResponse, Probe, Step, TlsOptions};
 use quorate_tls::{self as tls, Socket};
 use rustix::io::Errno;
 use rustix::net::{self, Shutdown};
@@ -21,6 +20,7 @@ use rustls::ClientConfig;
 
 use crate::descriptors::{self, Purpose};
 use crate::http_client::{self, HttpRequest, Limits, Response};
+use crate::thread_quota;
 
 const STACK_BYTES: usize = 256 << 10;
 /// The maximum number of bytes read from each output stream of a check's program.
@@ -35,25 +35,43 @@ struct ProbeQueue {
 
 static QUEUE: Mutex<ProbeQueue> = Mutex::new(ProbeQueue { probes: VecDeque::new(), thread_count: 0 });
 
-fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    let unpinned_body = move || {
+fn spawn<T: Send + 'static>(name: &str, body: impl FnOnce() -> T + Send + 'static) -> io::Result<JoinHandle<T>> {
+    std::thread::Builder::new().name(name.into()).stack_size(STACK_BYTES).spawn(move || {
         crate::threads::unpin();
         body()
-    };
-    std::thread::Builder::new().name(name.into()).stack_size(STACK_BYTES).spawn(unpinned_body).map(drop)
+    })
+}
+
+/// Runs a forwarded request on a thread of its own. Without a thread, all of its connection attempts fail.
+fn start_long_running(mut probe: Probe) {
+    let (sender, receiver) = mpsc::channel();
+    let thread = thread_quota::FORWARDS.acquire().and_then(|permit| {
+        spawn("forward", move || {
+            let _permit = permit;
+            receiver.recv().map(run_probe)
+        })
+    });
+    match thread {
+        Ok(_) => _ = sender.send(probe),
+        Err(error) => {
+            let mut step = probe.protocol.on_event(Event::Started);
+            while let Step::Connect(_) = step {
+                step = probe.protocol.on_event(Event::Failed { reason: error.to_string(), is_reachable: false });
+            }
+        }
+    }
 }
 
 /// Starts a probe in the background. The probe's `on_done` callback receives the result.
 pub fn start(probe: Probe) {
     if probe.protocol.is_long_running() {
-        let result = spawn("forward", || run_probe(probe));
-        return result.unwrap_or_else(|error| tracing::warn!("cannot start a thread to forward a request: {error}"));
+        return start_long_running(probe);
     }
     let mut queue = QUEUE.lock().expect("the mutex is not poisoned");
     queue.probes.push_back(probe);
-    if queue.thread_count < RUNNING_MAX {
+    if queue.thread_count < thread_quota::CHECKS.size() {
         match spawn("probe", run_worker) {
-            Ok(()) => queue.thread_count += 1,
+            Ok(_) => queue.thread_count += 1,
             Err(error) => {
                 tracing::warn!("cannot start a thread for a check, so the check waits for a free one: {error}")
             }
@@ -104,6 +122,7 @@ impl Interrupter {
                 let _ = net::shutdown(socket, Shutdown::Both);
             }
         })
+        .map(drop)
     }
 
     /// Registers a new socket. Fails if the probe is cancelled, or if the node cannot spare the descriptors.
@@ -326,7 +345,7 @@ fn run_program(
     let mut child = command.spawn().map_err(|error| io::Error::new(error.kind(), format!("{program}: {error}")))?;
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
     let spawn_reader = |pipe: Option<Box<dyn Read + Send>>| {
-        std::thread::spawn(move || {
+        spawn("probe-output", move || {
             let mut output = Vec::new();
             let _ = pipe.map(|pipe| pipe.take(OUTPUT_BYTES_MAX).read_to_end(&mut output));
             output
@@ -336,6 +355,9 @@ fn run_program(
         spawn_reader(stdout.map(|stdout| Box::new(stdout) as _)),
         spawn_reader(stderr.map(|stderr| Box::new(stderr) as _)),
     ];
+    let readers = readers.into_iter().collect::<io::Result<Vec<_>>>().inspect_err(|_| {
+        let _ = child.kill().and_then(|()| child.wait());
+    })?;
     let code = loop {
         // A background process of the script may keep the pipes open. The timeout applies to that process too.
         let is_output_complete = readers.iter().all(|reader| reader.is_finished());

@@ -72,7 +72,8 @@ impl LoopThreads {
                 _ => "on TERM",
             }
         );
-        std::thread::spawn(move || {
+        // If no thread can be started, a second Ctrl-C has no effect.
+        let _ = spawn("signals", || {
             // Each exiting loop sends another SIGTERM, so only SIGINT counts here.
             while next_signal() == libc::SIGTERM {}
             tracing::warn!("interrupted again: exiting at once");

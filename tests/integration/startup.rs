@@ -1,5 +1,6 @@
 //! Tests of startup errors caused by the environment. Each error must state what is missing, where, and how to fix it.
 
+use std::io::Write;
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -12,6 +13,14 @@ use testkit::{Output, Process, Server, assert_contains, path_str, quorate, run, 
 
 fn serve_command(data: &Path, extra_args: &[&str]) -> Command {
     Server::new(data).command(&[&["serve"], extra_args].concat())
+}
+
+fn with_limit(mut command: Command, resource: Resource, limit: u64) -> Command {
+    // SAFETY: the closure makes one system call and does not allocate, so it may run between fork and exec.
+    unsafe {
+        command.pre_exec(move || Ok(setrlimit(resource, Rlimit { current: Some(limit), maximum: Some(limit) })?))
+    };
+    command
 }
 
 /// Runs a command that must exit with the code `status` and without a panic. Returns its stderr.
@@ -107,9 +116,7 @@ fn a_removed_member_exits_with_status_4() {
 fn a_low_locked_memory_limit_is_reported_with_the_figure() {
     let tmp = temp_dir();
     let mut command = serve_command(&tmp.join("data"), &["--runtime", "io_uring"]);
-    let limit = Some(64 << 10);
-    // SAFETY: the closure makes one system call and does not allocate, so it may run between fork and exec.
-    unsafe { command.pre_exec(move || Ok(setrlimit(Resource::Memlock, Rlimit { current: limit, maximum: limit })?)) };
+    command = with_limit(command, Resource::Memlock, 64 << 10);
     assert_contains(&expect_exit(1, &mut command), &["locked memory", "the limit is 64", "ulimit -l", "LimitMEMLOCK"]);
 }
 
@@ -118,14 +125,7 @@ fn a_low_locked_memory_limit_is_reported_with_the_figure() {
 fn idle_connections_leave_descriptors_for_the_log() {
     let tmp = temp_dir();
     let mut server = Server::cluster(tmp.path(), 1).remove(0);
-    server.launcher = Box::new(|| {
-        let (mut command, limit) = (quorate(&[]), Some(1024));
-        // SAFETY: the closure makes one system call and does not allocate, so it may run between fork and exec.
-        unsafe {
-            command.pre_exec(move || Ok(setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit })?))
-        };
-        command
-    });
+    server.launcher = Box::new(|| with_limit(quorate(&[]), Resource::Nofile, 1024));
     server.listen("etcd").set("disk", "200M").start();
     let (mut client, mut streams) = (server.client(), Vec::new());
     for (listener, count) in [("etcd", 520), ("admin", 128), ("peer", 450)] {
@@ -137,6 +137,26 @@ fn idle_connections_leave_descriptors_for_the_log() {
     let open_count = std::fs::read_dir(format!("/proc/{}/fd", server.pid)).unwrap().count();
     assert!(open_count < 950, "{open_count} descriptors are open");
     (0..40).for_each(|_| _ = client.put(b"key", &[7; 500_000]).unwrap());
+}
+
+/// The kernel does not apply the limit to root, so the test can count how many threads the node tries to use.
+#[test]
+#[ignore = "needs root"]
+fn forwarded_requests_leave_threads_for_the_log() {
+    let (tmp, silent_datacenter) = (temp_dir(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let mut server = Server::new(&tmp.join("data"));
+    server.launcher = Box::new(|| with_limit(quorate(&[]), Resource::Nproc, 80));
+    let datacenters = format!("dc2={}", silent_datacenter.local_addr().unwrap());
+    server.listen("consul").set("consul-datacenters", datacenters).start();
+    let streams = [(); 100].map(|()| TcpStream::connect(server.address("consul")).unwrap());
+    for mut stream in &streams {
+        stream.write_all(b"GET /v1/kv/a?dc=dc2&index=9&wait=5m HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+        stream.set_nonblocking(true).unwrap();
+    }
+    wait_for("errors for the requests beyond a quarter of the limit", || {
+        (streams.iter().filter(|stream| stream.peek(&mut [0]).is_ok()).count() >= 80).then_some(())
+    });
+    assert!(std::fs::read_dir(format!("/proc/{}/task", server.pid)).unwrap().count() < 80);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_base::Member;
 use quorate_pipeline::peer::{DirKey, PeerQuery, Secrets};
 use serde_json::Value;
-use tokio::task;
+use tokio::sync::oneshot;
 
 use crate::clock;
 use crate::key_ring::KeyRing;
@@ -71,8 +71,18 @@ impl PeerClient {
         timeout: Duration,
     ) -> impl Future<Output = Result<Value, PeerError>> {
         let (member, client) = (member.clone(), self.clone());
-        let query = task::spawn_blocking(move || client.query_blocking(&member, &PeerQuery::Page(page), timeout));
-        async move { Ok(query.await.map_err(io::Error::from)??) }
+        // Unlike `spawn_blocking`, this does not panic if the process may start no more threads.
+        let (sender, receiver) = oneshot::channel();
+        let thread = crate::thread_quota::PEER_QUERIES.acquire().and_then(|permit| {
+            crate::threads::spawn("peer-query", move || {
+                let _permit = permit;
+                let _ = sender.send(client.query_blocking(&member, &PeerQuery::Page(page), timeout));
+            })
+        });
+        async move {
+            thread?;
+            Ok(receiver.await.map_err(io::Error::other)??)
+        }
     }
 
     fn query_blocking(&self, member: &Member, query: &PeerQuery, timeout: Duration) -> io::Result<Value> {
