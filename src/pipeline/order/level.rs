@@ -30,7 +30,7 @@ impl FeatureLevel {
 
     /// Returns the command that raises the level, if all members support the next level and it is not yet proposed.
     fn propose_next(&mut self, all_support: impl Fn(u16) -> bool) -> Option<Vec<u8>> {
-        let next_level = (self.applied + 1).max(OLDEST_LEVEL);
+        let next_level = self.applied.checked_add(1)?.max(OLDEST_LEVEL); // A faulty member can log any level.
         if self.proposed >= next_level || next_level > OLDEST_LEVEL && !all_support(next_level) {
             return None;
         }
