@@ -8,7 +8,7 @@ pub enum Error {
     Read { offset: u64, length: usize, error: io::Error },
     #[error("this is not an etcd data file or snapshot: neither of two meta pages is valid ({0})")]
     NotEtcdFile(InvalidMeta),
-    #[error("the file has {length} bytes, but its pages need {expected}: it is truncated; copy it again")]
+    #[error("the file has {length} bytes, but needs {expected}: it is truncated; copy it again")]
     Truncated { length: u64, expected: u64 },
     #[error(
         "the file does not match the SHA-256 at its end: it is damaged; take another snapshot with `etcdctl snapshot save`"

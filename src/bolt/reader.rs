@@ -27,6 +27,9 @@ impl<S: Source> Database<S> {
         let length = source.length() - if has_checksum { CHECKSUM_BYTES as u64 } else { 0 };
         let meta = newest_meta(&mut source, length)?;
         match meta.page_count.checked_mul(u64::from(meta.page_size)) {
+            Some(expected) if expected <= length && (1..CHECKSUM_BYTES as u64).contains(&(length % 512)) => {
+                Err(Error::Truncated { length, expected: length / 512 * 512 + CHECKSUM_BYTES as u64 })
+            }
             Some(expected) if expected <= length => Ok(Database { source, meta, has_checksum }),
             expected => Err(Error::Truncated { length, expected: expected.unwrap_or(u64::MAX) }),
         }

@@ -146,3 +146,11 @@ fn errors_describe_the_corruption() {
     let root_id_offset = HEADER_BYTES + 32 + 1 + 16 + 1;
     assert_error(8, root_id_offset, &[3], "bucket b, page 8: it refers to page 3, which is in use elsewhere");
 }
+
+#[test]
+fn a_snapshot_that_ends_inside_its_checksum_is_truncated() {
+    let file = write_database(&[("a".to_owned(), vec![(vec![1], vec![2])])]);
+    for missing_bytes in [1, CHECKSUM_BYTES - 1] {
+        assert!(matches!(read_all(&file[..file.len() - missing_bytes]), Err(Error::Truncated { .. })));
+    }
+}
