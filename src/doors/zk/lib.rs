@@ -469,7 +469,8 @@ impl Door for Zk {
     }
 
     fn deadline(&self) -> Nanos {
-        match self.watches.has_pending_cleanup() || !self.long_reads.is_empty() || self.scans.next_ready().is_some() {
+        let can_scan = self.scans.next_ready(&self.stats.scan_lock).is_some();
+        match self.watches.has_pending_cleanup() || !self.long_reads.is_empty() || can_scan {
             true => Nanos(0),
             false => self.pending_reconfigs.iter().map(|(_, deadline)| *deadline).min().unwrap_or(Nanos::MAX),
         }

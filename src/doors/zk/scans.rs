@@ -1,8 +1,10 @@
 //! Schedules scans, which are writes that visit a whole subtree. Such a write is small, but blocks all later writes while it is
-//! applied. An edge therefore submits only one scan at a time, round-robin across its connections.
+//! applied. A node therefore submits only one scan at a time, round-robin across its edges and each edge's connections.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
 
 use quorate_base::ConnId;
 use quorate_door::{Outcome, SessionAccess};
@@ -13,6 +15,13 @@ use super::{Session, Zk};
 /// connection may close before it arrives.
 pub const SCAN_TOKEN: u64 = 2;
 
+/// A ticket lock that all edges of a node share. An edge holds it from the submission of a scan until its outcome.
+#[derive(Debug, Default)]
+pub struct ScanLock {
+    next_ticket: AtomicU64,
+    current_ticket: AtomicU64,
+}
+
 #[derive(Default)]
 pub struct ScanScheduler {
     /// The connection that submitted the latest scan.
@@ -20,20 +29,25 @@ pub struct ScanScheduler {
     /// Whether the latest scan still awaits its outcome.
     is_pending: bool,
     waiting_conns: BTreeSet<ConnId>,
+    /// This edge's ticket for the `ScanLock`. The edge has one while a scan is pending or a connection waits.
+    ticket: Option<u64>,
 }
 
 impl ScanScheduler {
     /// The waiting connection that may submit its write now.
-    pub fn next_ready(&self) -> Option<ConnId> {
-        let first_conn = self.waiting_conns.first().filter(|_| !self.is_pending)?;
+    pub fn next_ready(&self, lock: &ScanLock) -> Option<ConnId> {
+        if self.is_pending || self.ticket? != lock.current_ticket.load(SeqCst) {
+            return None;
+        }
         let lower_bound = self.last_conn.map_or(Bound::Unbounded, Bound::Excluded);
-        Some(*self.waiting_conns.range((lower_bound, Bound::Unbounded)).next().unwrap_or(first_conn))
+        self.waiting_conns.range((lower_bound, Bound::Unbounded)).next().or(self.waiting_conns.first()).copied()
     }
 
     /// Returns true if the connection may submit its scan now. Otherwise queues the connection.
-    pub fn try_begin(&mut self, conn: ConnId) -> bool {
+    pub fn try_begin(&mut self, conn: ConnId, lock: &ScanLock) -> bool {
         self.waiting_conns.insert(conn);
-        let can_begin = self.next_ready() == Some(conn);
+        self.ticket.get_or_insert_with(|| lock.next_ticket.fetch_add(1, SeqCst));
+        let can_begin = self.next_ready(lock) == Some(conn);
         if can_begin {
             self.waiting_conns.remove(&conn);
             self.last_conn = Some(conn);
@@ -46,17 +60,28 @@ impl ScanScheduler {
 impl Zk {
     pub(super) fn end_scan(&mut self, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
         self.scans.is_pending = false;
+        self.release_scan_lock();
         if let Some(conn) = self.scans.last_conn {
             sessions.with_session(conn, |session, cx| session.on_outcome(self, cx, 0, outcome));
         }
     }
 
     pub(super) fn begin_next_scan(&mut self, sessions: &mut impl SessionAccess<Session>) {
-        if let Some(conn) = self.scans.next_ready() {
+        if let Some(conn) = self.scans.next_ready(&self.stats.scan_lock) {
             sessions.with_session(conn, |session, cx| session.process_queue(self, cx));
             if !self.scans.is_pending {
                 self.scans.waiting_conns.remove(&conn); // The connection has closed.
+                self.release_scan_lock();
             }
         }
+    }
+
+    /// Passes the lock to the next edge, and takes a new ticket if more connections wait.
+    fn release_scan_lock(&mut self) {
+        let lock = &self.stats.scan_lock;
+        if lock.current_ticket.fetch_add(1, SeqCst) + 1 < lock.next_ticket.load(SeqCst) {
+            (self.wake_edges)();
+        }
+        self.scans.ticket = (!self.scans.waiting_conns.is_empty()).then(|| lock.next_ticket.fetch_add(1, SeqCst));
     }
 }

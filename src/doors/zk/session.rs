@@ -24,6 +24,7 @@ use super::long_reads::LongReads;
 use super::precheck::PrecheckState;
 use super::queue::{QueuedRequest, RequestState};
 use super::reconfig::Reconfig;
+use super::watch_ops::CHUNKS_IN_FLIGHT_MAX;
 use super::{Zk, keeper, scans, watch_ops, wire, words, write_header};
 
 /// The time limit for a new connection to open its session.
@@ -71,6 +72,8 @@ pub struct Session {
     issued_count: usize,
     /// The class of the request that was issued when no other was in flight. It decides which further requests can be issued.
     in_flight_class: RequestClass,
+    /// The number of chunks of a `setWatches` request that are not issued yet. All later requests wait for them.
+    unissued_chunk_count: u32,
     /// The number of issued requests that await a result.
     in_flight_count: u32,
     /// The number of in-flight requests whose response can grow with the number of znodes (see `is_list`).
@@ -113,6 +116,7 @@ impl Session {
             long_reads: None,
             issued_count: 0,
             in_flight_class: RequestClass::Read,
+            unissued_chunk_count: 0,
             in_flight_count: 0,
             in_flight_list_count: 0,
             last_write_sequence: 0,
@@ -305,7 +309,10 @@ impl Session {
 
     /// Whether a request with this opcode can be issued along with the pending requests.
     fn can_issue(&self, opcode: i32) -> bool {
-        self.in_flight_count == 0 || self.in_flight_class.can_overlap(self.class_of(opcode))
+        self.in_flight_count == 0
+            || self.in_flight_class.can_overlap(self.class_of(opcode))
+                && self.unissued_chunk_count == 0
+                && !matches!(opcode, op::SET_WATCHES | op::SET_WATCHES2)
     }
 
     /// Returns the class of a request. While membership changes are disabled, a `reconfig` counts as an ordinary write, which the
@@ -345,7 +352,8 @@ impl Session {
         }
         if matches!(opcode, op::SET_WATCHES | op::SET_WATCHES2) {
             let chunks = watch_ops::split_set_watches(record);
-            chunks.iter().for_each(|chunk| self.issue_query(cx, opcode, chunk));
+            chunks.iter().take(CHUNKS_IN_FLIGHT_MAX).for_each(|chunk| self.issue_query(cx, opcode, chunk));
+            self.unissued_chunk_count = chunks.len().saturating_sub(CHUNKS_IN_FLIGHT_MAX) as u32;
             return RequestState::SetWatches(chunks);
         }
         let is_keeper_multi = opcode == op::MULTI_READ && self.is_keeper;
@@ -424,6 +432,10 @@ impl Session {
         if let Some(QueuedRequest { state: RequestState::SetWatches(chunks), opcode, .. }) = self.queue.front_mut() {
             let (opcode, chunk) = (*opcode, chunks.pop_front().expect("a response to a chunk"));
             let is_last = chunks.is_empty();
+            if let Some(next_chunk) = chunks.get(CHUNKS_IN_FLIGHT_MAX - 1).cloned() {
+                self.issue_query(cx, opcode, &next_chunk);
+                self.unissued_chunk_count -= 1;
+            }
             self.restore_watches(door, cx, opcode, &chunk, &reply[12..]);
             if is_last {
                 let request = self.complete_front(door, cx.now);
@@ -502,7 +514,11 @@ impl Session {
             }
             // The request must wait. It is tried again when the next result arrives.
             RequestState::Deferred(_) if !can_issue || self.in_flight_count > 0 && !cx.can_admit() => false,
-            RequestState::Deferred(_) if next_request.is_scan && !door.scans.try_begin(cx.conn) => false,
+            RequestState::Deferred(_)
+                if next_request.is_scan && !door.scans.try_begin(cx.conn, &door.stats.scan_lock) =>
+            {
+                false
+            }
             RequestState::Deferred(record) => {
                 let (record, is_scan) = (std::mem::take(record), next_request.is_scan);
                 let state = self.issue(cx, opcode, &record, is_scan);

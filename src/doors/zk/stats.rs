@@ -10,6 +10,7 @@ use quorate_door::{ConnectionCounts, NodeState};
 use super::conn_stats::{ConnStats, Counter, Latencies};
 use super::listings::{Dump, Listings};
 use super::local_sessions::LocalSessions;
+use super::scans::ScanLock;
 
 /// The node's current role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,6 +97,7 @@ pub struct ServerStats {
     pub listings: Listings,
     pub ensemble: EnsembleStats,
     pub local_sessions: LocalSessions,
+    pub(super) scan_lock: ScanLock,
     /// The monotonic time at which the node started.
     pub started_ms: Counter,
     /// The offset that converts a monotonic time to wall-clock time when it is added.
@@ -111,6 +113,7 @@ impl ServerStats {
             tree: TreeStats::default(),
             listings: Listings::new(usize::from(edge_count.max(1))),
             ensemble: EnsembleStats::default(),
+            scan_lock: ScanLock::default(),
             local_sessions: LocalSessions::default(),
             started_ms: Counter::default(),
             wall_offset_ms: Counter::default(),

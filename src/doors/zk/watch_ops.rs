@@ -12,7 +12,10 @@ use super::watches::{WatchKind, mode};
 use super::{Zk, wire};
 
 /// The maximum number of watches that are restored with one read of the realm.
-const WATCHES_PER_CHUNK: usize = 500;
+const WATCHES_PER_CHUNK: usize = 16;
+
+/// The maximum number of such reads that a connection has in flight. Each path may cost a disk read, during which writes wait.
+pub(super) const CHUNKS_IN_FLIGHT_MAX: usize = VECTOR_COUNT;
 
 /// The cost of adding one watch, in the unit of `Cx::spend`.
 const WATCH_COST: usize = 1 << 10;

@@ -1,10 +1,15 @@
 //! Frame-level tests of the ClickHouse Keeper protocol extensions.
 
+use std::sync::Arc;
+
+use quorate_doors::zk::{Config, ServerStats};
+use quorate_realms::machine::OLDEST_LEVEL;
 use quorate_realms::tree::jute::{Reader, Stat, Write};
 use quorate_realms::tree::ops::{code, op};
 
 use super::records::*;
 use super::requests::{Client, Frame, watch_events, world_with_client};
+use super::setup::{door, world_with_door};
 use crate::world::World;
 
 /// Returns a world whose tree has `/t/a/x`, `/t/b`, `/t-` and the ephemeral `/t/e`, and a client that has read Keeper's feature
@@ -173,4 +178,21 @@ fn a_write_waits_for_only_one_of_many_recursive_removals() {
         let errors: Vec<i32> = remover.receive(&mut world).iter().map(|frame| frame.err).collect();
         assert_eq!(errors, [code::OK, code::NOT_EMPTY, code::NO_NODE, code::OK]);
     }
+}
+
+#[test]
+fn edges_take_turns_with_their_recursive_removals() {
+    let stats = Arc::new(ServerStats::new(3));
+    let mut edges = [0, 1, 2].map(|id| {
+        let mut world = world_with_door(door(Config::default(), &stats, id), id, OLDEST_LEVEL);
+        let mut client = Client::new(&mut world);
+        (0..2).for_each(|_| _ = client.send(&mut world, op::REMOVE_RECURSIVE, &path_and_int("/none", 1)));
+        (world, client)
+    });
+    edges[2].0.disconnect(edges[2].1.conn);
+    let reply_counts = [1, 0, 0, 1, 0, 2, 0, 1].map(|index| {
+        let (world, client) = &mut edges[index];
+        client.receive_all(world).len()
+    });
+    assert_eq!(reply_counts, [0, 1, 0, 1, 0, 0, 1, 1]);
 }

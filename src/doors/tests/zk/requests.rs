@@ -457,3 +457,23 @@ fn a_connection_outlasts_a_short_election_but_not_a_long_one() {
     assert_eq!(output_at(&mut world, client.conn, 2999), (vec![], false));
     assert_eq!(output_at(&mut world, client.conn, 3000), (vec![], true));
 }
+
+#[test]
+fn a_write_does_not_wait_until_many_watches_are_restored() {
+    for (request_count, path_count) in [(1, 1_000), (20, 50)] {
+        let (mut world, mut watcher) = world_with_client();
+        let mut writer = Client::new(&mut world);
+        for request in 0..request_count {
+            let paths = Vec::from_iter((0..path_count).map(|n| format!("/{}", request * path_count + n)));
+            watcher.send(&mut world, op::SET_WATCHES, &set_watches_record(0, &[&[], &paths, &[]]));
+        }
+        let read_xid = watcher.send(&mut world, op::EXISTS, &read_record("/999", false));
+        world.run_rounds(5);
+        for path in ["/0", "/999"] {
+            writer.send(&mut world, op::CREATE, &create_record(path));
+        }
+        let frames = watcher.receive_all(&mut world);
+        assert_eq!(frames.iter().filter(|frame| frame.xid == -1).count(), 2, "each watch fires once");
+        assert_eq!(frames.last().map(|frame| (frame.xid, frame.err)), Some((read_xid, code::OK)));
+    }
+}
