@@ -105,7 +105,7 @@ impl Replica {
                        restart this node with its peer address in `trusted-peers`";
             return self.reject_unconfirmed(now, sender, reason);
         }
-        if is_vote_request {
+        if is_vote_request || matches!(msg, Msg::MembershipRequest) {
             self.send_membership(sender.id);
         }
         let (index, required_role) = (local_position.1, if is_vote_request { "a voter" } else { "a member" });
@@ -185,6 +185,14 @@ impl Replica {
             ));
         }
         self.admission.is_removed = is_removed;
+    }
+
+    /// Asks the peers for their configurations if this node has logged its own removal, but has not seen it committed.
+    pub(super) fn query_own_removal(&mut self) {
+        let self_id = self.member_id();
+        if !self.admission.is_removed && !self.config().contains(self_id) && self.is_active_member(self_id) {
+            (0..self.peers.len()).for_each(|index| self.send(self.peers[index].id, Msg::MembershipRequest));
+        }
     }
 
     /// The position of the newest configuration. A configuration that the base snapshot covers gets the snapshot's

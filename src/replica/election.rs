@@ -100,6 +100,7 @@ impl Replica {
             self.timer.expire_at(until);
             return;
         }
+        self.query_own_removal();
         if !self.can_campaign() || self.disk.is_truncating() || self.is_finishing_install() {
             return; // Only a voter campaigns, and only while its log and state are not being replaced.
         }

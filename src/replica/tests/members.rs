@@ -265,6 +265,23 @@ fn a_member_learns_of_its_removal() {
     }
 }
 
+/// Such a node does not campaign, so no rejected vote request tells it of the commit. A restart has the same effect.
+#[test]
+fn a_member_that_has_logged_its_removal_learns_of_the_commit() {
+    let (mut cluster, leader) = Cluster::with_leader(3);
+    let [removed_node, _] = followers_of(leader);
+    cluster.begin_plan(leader, &[Step::Remove { id: removed_node }]).unwrap();
+    while cluster.node(removed_node).config().member(removed_node).is_some() {
+        assert!(cluster.step());
+    }
+    cluster.isolated_nodes = vec![removed_node];
+    cluster.run(300);
+    assert!(!cluster.node(removed_node).is_removed());
+    cluster.isolated_nodes.clear();
+    cluster.run(5_000);
+    assert!(cluster.node(removed_node).is_removed());
+}
+
 #[test]
 fn pending_learner_can_be_removed_and_address_change_keeps_the_vote() {
     let (mut cluster, leader) = Cluster::with_leader(3);
