@@ -66,8 +66,11 @@ struct LocalSession {
     /// The time at which the session expires if it has no connection.
     expires_at: Nanos,
     has_secret: bool,
-    /// The newest connection has a weak reference to this value. See `LocalSessions::take_over`.
-    owner_token: Arc<()>,
+    /// The id of the newest connection's edge. That connection has a weak reference to this value, and also a strong one while it
+    /// has a write in flight. See `LocalSessions::take_over`.
+    owner_token: Arc<u8>,
+    /// Whether a connection was closed or replaced with a write in flight. The session must then stay on its edge.
+    is_pinned: bool,
 }
 
 impl LocalSessions {
@@ -93,7 +96,13 @@ impl LocalSessions {
         }
         table.sessions.insert(
             id,
-            LocalSession { connection_count: 1, expires_at: Nanos(0), has_secret, owner_token: Arc::default() },
+            LocalSession {
+                connection_count: 1,
+                expires_at: Nanos(0),
+                has_secret,
+                owner_token: Arc::default(),
+                is_pinned: false,
+            },
         );
         id
     }
@@ -111,18 +120,28 @@ impl LocalSessions {
     }
 
     /// Makes a connection the session's owner. The returned token dies when a connection on any edge takes the session over.
-    fn take_over(&self, id: u64) -> Weak<()> {
-        self.table().sessions.get_mut(&id).map_or_else(Weak::new, |session| {
-            session.owner_token = Arc::default();
-            Arc::downgrade(&session.owner_token)
-        })
+    ///
+    /// Only the writes of one edge keep their order. If another edge may have a write of the session in flight, this therefore
+    /// ends the session and returns `None`.
+    fn take_over(&self, id: u64, edge_id: u8) -> Option<Weak<u8>> {
+        let mut table = self.table();
+        let session = table.sessions.get_mut(&id)?;
+        let old_token = std::mem::replace(&mut session.owner_token, Arc::new(edge_id));
+        let is_same_edge = *old_token == edge_id;
+        session.is_pinned |= Arc::try_unwrap(old_token).is_err();
+        if session.is_pinned && !is_same_edge {
+            table.sessions.remove(&id);
+            return None;
+        }
+        Some(Arc::downgrade(&session.owner_token))
     }
 
     /// Detaches a closed connection.
-    pub fn detach(&self, id: u64, expires_at: Nanos) {
+    pub fn detach(&self, id: u64, expires_at: Nanos, has_pending_write: bool) {
         if let Some(session) = self.table().sessions.get_mut(&id) {
             session.connection_count = session.connection_count.saturating_sub(1);
             session.expires_at = expires_at;
+            session.is_pinned |= has_pending_write;
         }
     }
 
@@ -159,8 +178,9 @@ impl Session {
             id if registry.attach(id, cx.now, self.has_secret) => id,
             _ => return false,
         };
+        let Some(owner_token) = registry.take_over(self.id, door.origin.edge_id()) else { return false };
         self.scope = Scope::Local;
-        self.owner_token = registry.take_over(self.id);
+        self.owner_token = owner_token;
         self.read_internal(cx, Consistency::Local, internal_op::STATS);
         true
     }
@@ -194,7 +214,8 @@ impl Session {
     /// Starts the timeout of a local session whose connection has closed.
     pub(super) fn detach_local(&self, door: &Zk) {
         if self.scope == Scope::Local {
-            door.stats.local_sessions.detach(self.id, self.last_received_at.plus(super::idle_timeout(self.timeout_ms)));
+            let expires_at = self.last_received_at.plus(super::idle_timeout(self.timeout_ms));
+            door.stats.local_sessions.detach(self.id, expires_at, self.write_guard.is_some());
         }
     }
 }
@@ -210,10 +231,10 @@ mod tests {
         let [first, second] = [(); 2].map(|()| registry.open(NodeId(3), Nanos(0), true));
         assert!(first != second && first >> 56 == 3 && second >> 56 == 3);
         assert!(registry.attach(first, Nanos(5), true), "the server has not noticed the disconnect");
-        registry.detach(first, Nanos(10));
-        registry.detach(first, Nanos(20));
+        registry.detach(first, Nanos(10), false);
+        registry.detach(first, Nanos(20), false);
         assert!(registry.attach(first, Nanos(19), true));
-        registry.detach(first, Nanos(30));
+        registry.detach(first, Nanos(30), false);
         assert!(!registry.attach(first, Nanos(30), true) && !registry.attach(77, Nanos(0), true));
         registry.close(second);
         (0..64).for_each(|_| _ = registry.open(NodeId(3), Nanos(99), true));

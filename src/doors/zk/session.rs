@@ -53,7 +53,9 @@ pub struct Session {
     pub(super) id: u64,
     pub(super) scope: Scope,
     /// For a local session, a token that lives while this connection owns the session.
-    pub(super) owner_token: Weak<()>,
+    pub(super) owner_token: Weak<u8>,
+    /// A strong reference to `owner_token` while a write is in flight.
+    pub(super) write_guard: Option<Arc<u8>>,
     pub(super) timeout_ms: i32,
     pub(super) stats: Arc<ConnStats>,
     pub(super) ids: AuthIdSet,
@@ -104,6 +106,7 @@ impl Session {
             id: 0,
             scope: Scope::Global,
             owner_token: Weak::new(),
+            write_guard: None,
             timeout_ms: 0,
             stats: Arc::new(ConnStats::new(remote_addr, cx.now.as_millis())),
             ids,
@@ -333,6 +336,10 @@ impl Session {
             return RequestState::Reconfig(Box::new(Reconfig::new(record, cx.now, self.timeout_ms)));
         }
         if class == RequestClass::Write {
+            self.write_guard = self.owner_token.upgrade();
+            if self.close_if_replaced(cx) {
+                return RequestState::Issued(None);
+            }
             let kind = if opcode == op::CLOSE_SESSION { kind::CLOSE_SESSION } else { opcode as u8 };
             let header = write_header(kind, self.replicated_id());
             if opcode == op::CLOSE_SESSION {
@@ -468,6 +475,7 @@ impl Session {
         assert!(request.state.is_issued(), "a completed request never stays at the front");
         self.issued_count -= 1;
         self.in_flight_count -= 1;
+        self.write_guard.take_if(|_| self.in_flight_count == 0);
         self.in_flight_list_count -= u32::from(is_list(request.opcode));
         self.record_reply(door, &request, now);
         request
@@ -488,7 +496,7 @@ impl Session {
                 self.issued_count = self.issued_count.saturating_sub(1);
                 self.respond_locally(door, cx, request);
             }
-            if self.close_if_replaced(cx) || !self.issue_next(door, cx) {
+            if !self.issue_next(door, cx) {
                 return;
             }
         }
@@ -502,6 +510,11 @@ impl Session {
             return false;
         }
         let can_issue = !is_watch_op(opcode) && self.can_issue(opcode);
+        // A scan that has taken the node's lock must be issued, so the connection must remain the session's owner until then.
+        let _owner_guard = self.queue[self.issued_count].is_scan.then(|| self.owner_token.upgrade());
+        if self.close_if_replaced(cx) {
+            return false;
+        }
         let next_request = &mut self.queue[self.issued_count];
         match &mut next_request.state {
             RequestState::Issued(_) | RequestState::SetWatches(_) | RequestState::Reconfig(_) => {

@@ -57,12 +57,33 @@ fn a_local_session_can_be_resumed_on_the_same_server() {
     assert_eq!(resume(&mut world, client.session + 1), [0; 12], "the session is unknown");
 }
 
-#[test]
-fn a_local_session_that_moves_to_another_edge_loses_its_old_connection() {
+fn two_edges() -> [World; 2] {
     let stats = Arc::new(ServerStats::new(2));
     let config = Config { local_sessions: LocalSessionMode::On, ..Config::default() };
-    let [mut old_edge, mut new_edge] =
-        [0, 1].map(|id| world_with_door(door(config.clone(), &stats, id), id, OLDEST_LEVEL));
+    [0, 1].map(|id| world_with_door(door(config.clone(), &stats, id), id, OLDEST_LEVEL))
+}
+
+#[test]
+fn a_local_session_cannot_move_to_another_edge_while_a_write_is_in_flight() {
+    for (is_applied, is_disconnected) in [(false, false), (false, true), (true, false), (true, true)] {
+        let [mut old_edge, mut new_edge] = two_edges();
+        let mut client = Client::new(&mut old_edge);
+        client.send(&mut old_edge, op::CREATE, &create_record("/first"));
+        if is_applied {
+            old_edge.run_until_idle();
+        }
+        if is_disconnected {
+            old_edge.disconnect(client.conn);
+        }
+        let conn = new_edge.connect_zk("10.0.0.7:1000".parse().unwrap());
+        let (_, is_closed) = new_edge.exchange_zk(conn, &connect_frame(0, 10_000, client.session, &client.password));
+        assert_eq!(is_closed, !is_applied);
+    }
+}
+
+#[test]
+fn a_local_session_that_moves_to_another_edge_loses_its_old_connection() {
+    let [mut old_edge, mut new_edge] = two_edges();
     let mut client = Client::new(&mut old_edge);
     let conn = new_edge.connect_zk("10.0.0.7:1000".parse().unwrap());
     assert!(!new_edge.exchange_zk(conn, &connect_frame(0, 10_000, client.session, &client.password)).1);
