@@ -49,7 +49,8 @@ prepare() {
   set -- $settings --data $volume/data.new --cluster "$cluster"
   for founder in $(seq "$founders"); do set -- "$@" --members "$founder=$(host "$founder"):$PEER_PORT"; done
   if [ "$founders" = 0 ]; then
-    touch $volume/joining
+    echo "$cluster" >$volume/joining
+    sync $volume/joining
     quorate format --join "$@" >/dev/null
     say "node $node joins cluster $cluster with a new data directory"
   elif [ -n "${SNAPSHOT:-}" ]; then
@@ -116,9 +117,12 @@ fi
 [ -d $volume/data ] || prepare
 rm -f $volume/ticket
 sync $volume
-# The other pods confirm the members' keys to a joining node. Release 0.3.0 does not have this flag.
-if [ -e $volume/joining ] && quorate serve --trusted-peers x:1 --help >/dev/null 2>&1; then
-  for peer in $(seq "$(replicas)"); do settings="$settings --trusted-peers $(host "$peer"):$PEER_PORT"; done
+# The other pods confirm the members' keys to a joining node. The node trusts their addresses only until it has joined.
+if [ -s $volume/joining ]; then
+  settings="$settings --cluster $(cat $volume/joining)"
+  for peer in $(seq $(($(replicas) > node ? $(replicas) : node))); do
+    settings="$settings --members $peer=$(host "$peer"):$PEER_PORT"
+  done
 fi
 settle &
 # The server becomes process 1 and receives the kubelet's TERM. A leader then hands over before it stops.
