@@ -34,6 +34,7 @@ use transfers::Transfers;
 use crate::channel::{self, Rx, Tx};
 use crate::checkpoints::{CheckpointConfig, CheckpointLoader, Checkpointer, RequestIds, Waiter};
 use crate::deferred_reads::DeferredReads;
+use crate::gate::Gate;
 use crate::message::{ApplyError, ApplyIn, ApplyOut, Changes, ClusterView, EdgeOut, Outcomes, Reads, ResultSlot};
 
 /// The maximum number of commands that one turn applies, about half a millisecond of small writes. An expensive command counts as
@@ -56,7 +57,7 @@ pub struct ApplyChannels {
 }
 
 pub struct Apply {
-    machine: Machine,
+    machine: Gate,
     node_id: NodeId,
     boot: BootCount,
     channels: ApplyChannels,
@@ -155,7 +156,8 @@ impl Apply {
         Apply {
             outcomes: channels.edges.iter().map(|_| Outcomes::default()).collect(),
             deferred_reads: channels.edges.iter().map(|_| DeferredReads::default()).collect(),
-            machine,
+            reads: ReadState::new(channels.edges.len()),
+            machine: Gate::new(machine),
             node_id,
             boot,
             channels,
@@ -188,7 +190,6 @@ impl Apply {
             has_notified_order: false,
             feature_level: 1,
             pending_timer_commands: 0,
-            reads: ReadState::default(),
             read_records_per_turn: reads::READ_RECORDS_PER_TURN,
             is_stateless: base.index.0 > 0,
             digest_interval,
@@ -299,6 +300,10 @@ impl Apply {
         } else {
             now.plus(channel::RETRY_INTERVAL)
         };
+        // Checkpoint work closes the views too, so they would not last if more of it is due.
+        if checkpoint_at > now {
+            self.open_views();
+        }
         let has_ready_reads = !could_serve_reads && self.can_serve_local_reads();
         let can_progress = self.can_continue() || !self.pending_resets.is_empty() || has_ready_reads;
         let has_more_work =
@@ -362,7 +367,7 @@ impl Apply {
                     self.clock = Some((local_time, ticks));
                     self.tick_at = local_time;
                 }
-                ApplyIn::QuorumCapacity(bytes) => self.machine.set_size_limit(bytes),
+                ApplyIn::QuorumCapacity(bytes) => self.machine.unshared_mut().set_size_limit(bytes),
                 ApplyIn::KeepAlives(keep_alives) => self.on_keep_alives(keep_alives),
                 message => self.handle_storage_message(message),
             }
@@ -549,6 +554,7 @@ impl Apply {
 
     fn halt(&mut self, error: ApplyError) {
         self.is_halted = true;
+        self.machine.close_views();
         self.notify_order(ApplyOut::Halt(error));
     }
 }

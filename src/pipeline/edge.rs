@@ -11,6 +11,7 @@ mod doors;
 #[cfg(test)]
 mod harness;
 mod limits;
+mod reads;
 
 use std::mem::replace;
 use std::sync::Arc;
@@ -21,9 +22,12 @@ pub use counters::Counters;
 pub use limits::ConnectionLimits;
 use quorate_base::ports::{Net, NetEvent, Turn};
 use quorate_base::{ConnId, Nanos, Origin};
-use quorate_doors::{Consistency, Doors, INTERNAL_SLOT, NAMES, Outcome, ReadResult, RequestLimits, Requester};
+use quorate_doors::{
+    Consistency, Doors, INTERNAL_SLOT, NAMES, Outcome, QueryBatch, ReadItem, ReadResult, RequestLimits, Requester,
+};
 use quorate_observe::{Latency, SharedHistogram};
 use quorate_state::RealmId;
+use reads::ReadQueue;
 
 use crate::account::{AbandonedReads, MemoryAccount};
 use crate::channel::{self, Rx, Tx};
@@ -33,7 +37,7 @@ use crate::message::{EdgeIn, EdgeOut, Outcomes, Proposals, ReadResponses, Reads}
 /// never arrives after a response that shows the change.
 pub struct EdgeChannels {
     pub to_order: Tx<EdgeIn>,
-    /// The channel for local reads.
+    /// The channel for the reads that the edge cannot serve itself.
     pub to_apply: Tx<Reads>,
     pub from_order: Rx<EdgeOut>,
     pub from_apply: Rx<EdgeOut>,
@@ -44,6 +48,7 @@ pub struct Edge {
     channels: EdgeChannels,
     doors: Doors,
     connections: Connections,
+    reads: ReadQueue,
     /// Whether outgoing messages are waiting for a free slot in a channel.
     is_backpressured: bool,
     /// Whether any client has connected, sent bytes or disconnected since the last turn.
@@ -123,6 +128,7 @@ impl Edge {
             channels,
             doors,
             connections: Connections::new(origin, request_limits, limits),
+            reads: ReadQueue::default(),
             is_backpressured: false,
             has_events: false,
             messages_received: 0,
@@ -246,6 +252,8 @@ impl Edge {
         has_more_work |= self.connections.serve_admin_requests(&self.doors);
         self.connections.fire_timers(&mut self.doors);
         has_more_work |= self.connections.resume(&mut self.doors, net);
+        // A result may unblock the input of its connection.
+        has_more_work |= self.serve_reads() && self.connections.has_blocked_input();
         self.send_messages();
         self.connections.flush(&mut self.doors, net);
         let queued_datagrams = self.connections.pending.datagrams.iter_mut();
@@ -270,7 +278,8 @@ impl Edge {
         if self.is_backpressured {
             deadline = deadline.min(now.plus(channel::RETRY_INTERVAL));
         }
-        Turn { has_more_work, deadline }
+        let read_deadline = self.reads.deadline();
+        Turn { has_more_work: has_more_work || read_deadline <= now, deadline: deadline.min(read_deadline.max(now)) }
     }
 
     /// Handles messages from the order and apply stages. Returns true if more may be waiting.
@@ -303,6 +312,11 @@ impl Edge {
                 *applied = message.index.max(*applied);
                 self.delivery = Some(Delivery::Responses { message, next_item: 0 });
             }
+            EdgeOut::View(view) => {
+                *applied = view.index.max(*applied);
+                self.reads.on_view(view);
+            }
+            EdgeOut::ReadAt { index, reads } => self.reads.on_confirmed(index, &reads),
             EdgeOut::Serving(serving) => {
                 self.connections.on_serving(serving);
                 self.announce();
@@ -432,10 +446,13 @@ impl Edge {
 
     fn complete_read(&mut self, tag: u64, response: ReadResult<'_>) {
         let bytes_before = self.connections.pending.size_bytes();
-        let Some(Requester { conn, token, started_at, consistency }) = self.connections.pending.complete_read(tag)
-        else {
-            return;
-        };
+        let Some(requester) = self.connections.pending.complete_read(tag) else { return };
+        let Requester { conn, token, started_at, consistency, .. } = requester;
+        if requester.is_forwarded
+            && let Some(order) = self.connections.read_order(conn)
+        {
+            order.forwarded_count -= 1;
+        }
         let reply_bytes = if let ReadResult::Reply(reply) = response { reply.len() } else { 0 };
         self.connections.end_read(conn, tag, bytes_before - self.connections.pending.size_bytes(), reply_bytes);
         if matches!(response, ReadResult::Unconfirmed) {
@@ -458,11 +475,12 @@ impl Edge {
         // Stop at the first full channel, because sending the remaining requests would break the order described above.
         // `is_backpressured` stays set unless everything was sent.
         self.is_backpressured = true;
-        if !pending.local_reads.items.is_empty() {
+        if !self.reads.forwarded.items.is_empty() {
             if self.channels.to_apply.free_slots() == 0 {
                 return;
             }
-            self.channels.to_apply.send(take_reads(&mut pending.local_reads, self.edge_id));
+            let Reads { items, queries, wants_views, .. } = &mut self.reads.forwarded;
+            self.channels.to_apply.send(take_reads(items, queries, self.edge_id, std::mem::take(wants_views)));
         }
         if pending.command_count > 0 {
             if self.channels.to_order.free_slots() == 0 {
@@ -483,7 +501,8 @@ impl Edge {
             if self.channels.to_order.free_slots() == 0 {
                 return;
             }
-            let reads = take_reads(&mut pending.linearizable_reads, self.edge_id);
+            let QueryBatch { items, bytes } = &mut pending.linearizable_reads;
+            let reads = take_reads(items, bytes, self.edge_id, true);
             self.channels.to_order.send(EdgeIn::Reads { reads, keep_alives: std::mem::take(&mut pending.keep_alives) });
         }
         self.is_backpressured = false;
@@ -496,9 +515,9 @@ fn start_offset<T>(items: &[(T, u32)], index: usize) -> usize {
 }
 
 /// Takes this turn's queries, and preallocates the same capacity for the next turn.
-fn take_reads(batch: &mut quorate_doors::QueryBatch, edge_id: u8) -> Reads {
-    let (items, bytes) = (Vec::with_capacity(batch.items.len()), Vec::with_capacity(batch.bytes.len()));
-    Reads { edge_id, items: replace(&mut batch.items, items), queries: replace(&mut batch.bytes, bytes) }
+fn take_reads(items: &mut Vec<ReadItem>, queries: &mut Vec<u8>, edge_id: u8, wants_views: bool) -> Reads {
+    let (next_items, next_queries) = (Vec::with_capacity(items.len()), Vec::with_capacity(queries.len()));
+    Reads { edge_id, wants_views, items: replace(items, next_items), queries: replace(queries, next_queries) }
 }
 
 #[cfg(test)]

@@ -5,11 +5,11 @@
 //!
 //! | stage | job |
 //! |---|---|
-//! | [`edge`] | serves client connections through the doors |
+//! | [`edge`] | serves client connections through the doors, and short reads through the [`gate`] |
 //! | [`order`] | gathers commands into batches and drives the consensus algorithm |
 //! | [`store`] | writes the log and the checkpoints |
 //! | [`peer`] | exchanges messages with other nodes |
-//! | [`apply`] | applies committed batches to the state and serves reads |
+//! | [`apply`] | applies committed batches to the state and serves the other reads |
 //!
 //! A stage is a plain struct: its `on_*` methods take input, and `turn` does a bounded amount of work. Stages send each other
 //! [`message`]s through bounded queues, the [`channel`]s. They use no threads, sockets or files, so the simulator runs the
@@ -24,6 +24,7 @@ pub mod channel;
 pub mod checkpoints;
 mod deferred_reads;
 pub mod edge;
+pub mod gate;
 pub mod layout;
 pub mod loop_stages;
 pub mod message;

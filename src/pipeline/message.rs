@@ -16,8 +16,10 @@ use quorate_realms::kv::ReadView;
 use quorate_realms::machine::HaltError;
 use quorate_realms::tree;
 use quorate_state::snapshot::{SizeCalculator, SnapshotEncoder};
+use quorate_state::table::PREFETCH_KEYS_MAX;
 
 use crate::checkpoints::LoadError;
+use crate::gate::ViewHandle;
 
 /// Commands from one edge to the order stage, with their envelopes filled in and ready for the log.
 #[derive(Debug, Default)]
@@ -59,10 +61,13 @@ pub struct KeepAlives {
     pub ids: Vec<(u8, u64)>,
 }
 
-/// Queries from one edge. Linearizable queries go to the order stage. Local queries go directly to the apply stage.
+/// Queries from one edge. Linearizable queries go to the order stage. Those that the edge does not serve
+/// itself go to the apply stage.
 #[derive(Debug, Default)]
 pub struct Reads {
     pub edge_id: u8,
+    /// Asks the apply stage to open views for the edge, or the order stage to return the reads to the edge.
+    pub wants_views: bool,
     pub items: Vec<ReadItem>,
     /// The queries, concatenated. Each query is in its realm's encoding.
     pub queries: Vec<u8>,
@@ -80,6 +85,44 @@ impl Reads {
         let start = index.checked_sub(1).map_or(0, |previous| self.items[previous].end as usize);
         &self.queries[start..self.items[index].end as usize]
     }
+
+    pub fn iter(&self) -> impl Iterator<Item = (ReadItem, &[u8])> {
+        self.items.iter().enumerate().map(|(index, item)| (*item, self.query(index)))
+    }
+
+    /// Removes all reads, and shrinks each buffer to at most `retained_bytes`.
+    pub fn clear(&mut self, retained_bytes: usize) {
+        self.items.clear();
+        self.items.shrink_to(retained_bytes / size_of::<ReadItem>());
+        self.queries.clear();
+        self.queries.shrink_to(retained_bytes);
+    }
+
+    /// Removes and returns the selected reads, if there are any. Both parts keep their order.
+    pub fn extract(&mut self, is_selected: impl Fn(&ReadItem) -> bool) -> Option<Reads> {
+        if !self.items.iter().any(&is_selected) {
+            return None;
+        }
+        let [mut selected, empty] = [(); 2].map(|()| Reads { edge_id: self.edge_id, ..Reads::default() });
+        let all = std::mem::replace(self, empty);
+        if all.items.iter().all(&is_selected) {
+            return Some(all);
+        }
+        for (item, query) in all.iter() {
+            if is_selected(&item) { selected.push(item, query) } else { self.push(item, query) }
+        }
+        Some(selected)
+    }
+
+    /// Calls `prefetch` with the realm and the queries of the next few reads from `start` on, if they share a realm.
+    pub fn prefetch_group(&self, start: usize, prefetch: impl FnOnce(u8, &[&[u8]])) {
+        let group = &self.items[start..self.items.len().min(start + PREFETCH_KEYS_MAX)];
+        if group.len() > 1 && group.iter().all(|item| item.realm == group[0].realm) {
+            let mut queries = [&[][..]; PREFETCH_KEYS_MAX];
+            (start..).zip(&mut queries[..group.len()]).for_each(|(index, query)| *query = self.query(index));
+            prefetch(group[0].realm, &queries[..group.len()]);
+        }
+    }
 }
 
 /// A message from the order or apply stage to an edge.
@@ -87,6 +130,13 @@ impl Reads {
 pub enum EdgeOut {
     Outcomes(Outcomes),
     ReadResponses(ReadResponses),
+    /// The state after all earlier messages. The edge may read it until the apply stage closes the view.
+    View(ViewHandle),
+    /// A quorum has confirmed these linearizable reads. They need a state that includes `index`.
+    ReadAt {
+        index: Index,
+        reads: Reads,
+    },
     /// Whether this node is in contact with a leader that a quorum follows. If false, doors do not confirm clients' heartbeats.
     Serving(bool),
     /// The leader, the members and other cluster status that doors report to clients.

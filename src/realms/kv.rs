@@ -8,6 +8,7 @@ pub mod activity;
 mod auth;
 mod auto_compaction;
 mod changes;
+mod current_keys;
 mod execution;
 mod follow;
 mod forward;
@@ -41,9 +42,11 @@ pub mod ops {
 
 use std::cell::Cell;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use auto_compaction::AutoCompactor;
 pub use changes::{HistoryCursor, KeyChange};
+pub use current_keys::CurrentKeys;
 pub use follow::put_change;
 use guarded_put::GuardedPut;
 pub use import::KvImporter;
@@ -86,6 +89,15 @@ fn visits_to_work(visit_count: usize) -> usize {
     visit_count.saturating_sub(COMMAND_BASE_VISITS) * work::RECORD_COST
 }
 
+/// Warms the CPU cache with the key that each payload names.
+fn prefetch_keys<'a>(table: &mut Table, payloads: &[&'a [u8]], extract_key: impl Fn(&'a [u8]) -> Option<&'a [u8]>) {
+    if table.should_prefetch() {
+        let mut keys = [&[][..]; PREFETCH_KEYS_MAX];
+        keys.iter_mut().zip(payloads).for_each(|(slot, bytes)| *slot = extract_key(bytes).unwrap_or_default());
+        table.prefetch_paths(&keys[..payloads.len().min(PREFETCH_KEYS_MAX)]);
+    }
+}
+
 pub struct Kv {
     store: Store,
     timers: Timers,
@@ -108,7 +120,8 @@ pub struct Kv {
     watch_detail: Cell<WatchDetail>,
     /// The current feature level.
     pub(super) level: u16,
-    auth: auth::Auth,
+    /// Shared with the open views.
+    auth: Arc<auth::Auth>,
     maintenance: Maintenance,
     move_state: MoveState,
     auto_compactor: AutoCompactor,
@@ -168,7 +181,7 @@ impl Kv {
             applied_at: Nanos(0),
             watch_detail: Cell::new(WatchDetail::Off),
             level: 1,
-            auth: auth::Auth::default(),
+            auth: Arc::default(),
             maintenance: Maintenance::default(),
             move_state: MoveState::default(),
             auto_compactor: AutoCompactor::new(Retention::default()),
@@ -211,14 +224,6 @@ impl Kv {
     /// The number of bytes that compaction could free, and the maximum size of the history in bytes.
     pub fn history_bytes(&self) -> (u64, u64) {
         (self.store.history_bytes(), self.history_bytes_max)
-    }
-
-    fn prefetch_keys<'a>(&mut self, payloads: &[&'a [u8]], extract_key: impl Fn(&'a [u8]) -> Option<&'a [u8]>) {
-        if self.store.tables[KEYS].should_prefetch() {
-            let mut keys = [&[][..]; PREFETCH_KEYS_MAX];
-            keys.iter_mut().zip(payloads).for_each(|(slot, bytes)| *slot = extract_key(bytes).unwrap_or_default());
-            self.store.tables[KEYS].prefetch_paths(&keys[..payloads.len().min(PREFETCH_KEYS_MAX)]);
-        }
     }
 
     fn compact(&mut self, revision: u64) -> Result<(), Status> {
@@ -348,14 +353,16 @@ impl Realm for Kv {
 
     fn prefetch(&mut self, kind: u8, payloads: &[&[u8]]) {
         match kind {
-            ops::WRITE => self.prefetch_keys(payloads, fast_path::put_key),
-            ops::UPDATE => self.prefetch_keys(payloads, |update| Some(GuardedPut::parse(update)?.put.key)),
+            ops::WRITE => prefetch_keys(&mut self.store.tables[KEYS], payloads, fast_path::put_key),
+            ops::UPDATE => {
+                prefetch_keys(&mut self.store.tables[KEYS], payloads, |update| Some(GuardedPut::parse(update)?.put.key))
+            }
             _ => {}
         }
     }
 
     fn prefetch_reads(&mut self, queries: &[&[u8]]) {
-        self.prefetch_keys(queries, fast_path::range_key);
+        prefetch_keys(&mut self.store.tables[KEYS], queries, fast_path::range_key);
     }
 
     fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
@@ -430,7 +437,7 @@ impl Realm for Kv {
         let mut counters = counters.iter().map(|word| u64::from_le_bytes(*word));
         let mut next_counter = || counters.next().ok_or_else(|| inconsistency_error("its counters' size"));
         self.auth =
-            auth::Auth::rebuild(&self.store.tables[META]).ok_or_else(|| inconsistency_error("users and roles"))?;
+            auth::Auth::rebuild(&self.store.tables[META]).ok_or_else(|| inconsistency_error("users and roles"))?.into();
         let maintenance = Maintenance::rebuild(&self.store.tables[META]);
         self.maintenance = maintenance.ok_or_else(|| inconsistency_error("the alarms and the quota"))?;
         self.move_state =

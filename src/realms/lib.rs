@@ -6,6 +6,7 @@
 
 pub mod catalog;
 pub mod core;
+mod current_view;
 pub mod kv;
 mod level;
 pub mod machine;
@@ -17,6 +18,7 @@ mod tests;
 pub mod tree;
 pub mod v2;
 
+pub use current_view::CurrentView;
 pub use machine::{ApplyResult, HaltError, Machine};
 /// The cluster's members, for the realms that show them to clients.
 pub use quorate_base::MemberInfo as Member;

@@ -13,6 +13,7 @@ mod apply;
 pub mod changes;
 pub mod config;
 mod create;
+mod current_nodes;
 mod execution;
 mod export;
 pub mod import;
@@ -38,6 +39,7 @@ mod work;
 
 use std::ops::Bound;
 
+pub(crate) use current_nodes::CurrentNodes;
 pub use node::{Node, NodeKind};
 use ops::kind;
 use quorate_base::Nanos;

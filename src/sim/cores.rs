@@ -106,6 +106,9 @@ impl SimThreads {
             let thread = &mut self.threads[index];
             if thread.is_runnable(now) && !rng.chance(SKIP_CHANCE) {
                 thread.waker.0.store(false, Ordering::Relaxed);
+                // An edge may be in the middle of its reads when the apply stage begins to write.
+                let is_overlapping = thread.stages.contains(&Stage::Apply) && !thread.stages.contains(&Stage::Edge);
+                let _held_view = edges.get(first_index).filter(|_| is_overlapping).map(Edge::hold_view);
                 let stages = Stages { last_turns: &mut thread.last_turns, ..core.stages(edges.get_mut(index)) }
                     .retain(&thread.stages);
                 let turn = stages.run_round(now, ports);

@@ -401,8 +401,9 @@ impl Process {
                 in_flight.reads.insert(tag, request_ref);
                 let queries = register::encode_query(request.register);
                 let (realm, end) = (RealmId::Register as u8, queries.len() as u32);
-                let item = ReadItem { is_linearizable: true, tag, realm, end, after_sequence: 0, user: 0 };
-                let reads = Reads { edge_id: in_flight.origin.edge_id(), items: vec![item], queries };
+                let item = ReadItem { tag, realm, end, ..ReadItem::default() };
+                let reads =
+                    Reads { edge_id: in_flight.origin.edge_id(), wants_views: false, items: vec![item], queries };
                 match request.is_local {
                     true => channels.to_apply.send(reads),
                     false => channels.to_order.send(EdgeIn::Reads { reads, keep_alives: Vec::new() }),

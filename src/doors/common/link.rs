@@ -29,6 +29,8 @@ pub struct Link {
     /// Whether the client has presented valid credentials.
     pub is_authenticated: bool,
     pub read_window: ReadWindow,
+    /// The sequence number of the connection's last write, or 0.
+    pub(crate) last_write_sequence: u64,
 }
 
 #[derive(Debug, Default)]
@@ -49,6 +51,7 @@ impl Default for Link {
             awaits_permit: false,
             is_authenticated: false,
             read_window: ReadWindow::default(),
+            last_write_sequence: 0,
         }
     }
 }

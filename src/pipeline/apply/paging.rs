@@ -169,7 +169,7 @@ impl Apply {
 
     /// Handles a completed disk read. Returns false if it was not a read of leaves.
     pub(super) fn on_leaves_read(&mut self, request_id: u64, bytes: &[u8]) -> bool {
-        let leaf_count = self.paging.pager.on_read(&mut self.machine, request_id, bytes);
+        let leaf_count = self.paging.pager.on_read(&mut *self.machine, request_id, bytes);
         if leaf_count > 0 {
             self.checkpoint_config.volume.checkpoints.leaf_reads.add(leaf_count as u64);
             self.on_leaves_loaded();
@@ -189,7 +189,7 @@ impl Apply {
     /// Serves a peer's request for the records of a leaf that is damaged on the peer's disk.
     pub(super) fn on_leaf_request(&mut self, to: NodeId, offset: u64, request: &[u8]) {
         let (checkpoint_index, loader) = (&self.checkpointer.checkpoint_index, &mut self.paging.pager.loader);
-        if let Some(bytes) = checkpoint_index.serve_repair(&mut self.machine, loader, request) {
+        if let Some(bytes) = checkpoint_index.serve_repair(&mut *self.machine, loader, request) {
             self.notify_order(ApplyOut::LeafResponse { to, offset, bytes });
         }
     }
@@ -197,7 +197,7 @@ impl Apply {
     pub(super) fn on_leaf_response(&mut self, from: NodeId, offset: u64, bytes: &[u8]) {
         let Paging { pager, repairer, .. } = &mut self.paging;
         let checkpoint_index = &self.checkpointer.checkpoint_index;
-        let Some(leaf) = repairer.on_response(checkpoint_index, pager, &mut self.machine, offset, bytes) else {
+        let Some(leaf) = repairer.on_response(checkpoint_index, pager, &mut *self.machine, offset, bytes) else {
             return;
         };
         tracing::info!(%from, "a damaged page was repaired with the records of a peer");
@@ -224,7 +224,7 @@ impl Apply {
             self.publish_paging_metrics();
             return Nanos::MAX;
         };
-        self.machine.clear_read_cache();
+        self.machine.unshared_mut().clear_read_cache();
         let mut deadline =
             self.poll_repair().min(if self.prefetch_next_batch() | self.evict() { self.now } else { Nanos::MAX });
         // Do not preload during replay. The replay gets all disk bandwidth, because clients are waiting for it.
@@ -293,7 +293,7 @@ impl Apply {
         if repairer.is_idle(checkpoint_index, pager) {
             return Nanos::MAX;
         }
-        let deadline = repairer.turn(self.now, checkpoint_index, pager, &mut self.machine, |offset, request| {
+        let deadline = repairer.turn(self.now, checkpoint_index, pager, &mut *self.machine, |offset, request| {
             self.has_notified_order = true;
             self.channels.order.0.send_or_queue(ApplyOut::LeafRequest { offset, request });
         });
@@ -324,7 +324,7 @@ impl Apply {
         for _ in 0..(limits.excess_bytes() / EXCESS_BYTES_PER_NODE).clamp(EVICTION_NODES_MIN, EVICTION_NODES_MAX) {
             // Stop at the end of a sweep, so that one call never visits a leaf twice.
             let is_sweep_done =
-                self.checkpointer.checkpoint_index.evict(&mut self.paging.eviction_cursor, &mut self.machine);
+                self.checkpointer.checkpoint_index.evict(&mut self.paging.eviction_cursor, &mut *self.machine);
             self.paging.remaining_sweeps -= u8::from(is_sweep_done);
             let evicted_count = self.machine.evicted_count() - evicted_before;
             if is_sweep_done || limits.excess_bytes() == 0 || evicted_count >= EVICTIONS_PER_TURN {

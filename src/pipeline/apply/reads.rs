@@ -3,16 +3,17 @@
 
 use std::sync::Arc;
 
-use quorate_base::{Index, work};
+use quorate_base::{Index, Nanos, work};
 use quorate_realms::{Progress, QueryBudget, reply};
 use quorate_state::RealmId;
 use quorate_state::table::PREFETCH_KEYS_MAX;
 
-use super::Apply;
 use super::paging::Readiness;
 use super::read_views::IssuedViews;
+use super::{Apply, RESERVED_SLOTS};
 use crate::account::AbandonedReads;
 use crate::deferred_reads::DeferredReads;
+use crate::gate::SUBSCRIPTION_TIME;
 use crate::message::{EdgeOut, ReadResponses, Reads};
 
 /// The number of records that reads may visit per turn, about half a millisecond of work.
@@ -21,6 +22,8 @@ pub const READ_RECORDS_PER_TURN: usize = work::RECORDS_PER_TURN;
 pub(super) const MESSAGE_BYTES: usize = 256 << 10;
 /// The maximum bytes reserved for a response before its size is known.
 const RESPONSE_RESERVE_MAX: usize = 16 << 10;
+/// An edge that has this many unread messages gets no further views.
+const VIEW_BACKLOG_MAX: usize = 32;
 
 /// The apply stage's state for reads in progress.
 #[derive(Debug, Default)]
@@ -42,6 +45,14 @@ pub(super) struct ReadState {
     /// The index of the last batch that was queued when `pending_messages` was counted. Later batches must wait, because a client
     /// may have sent their writes after a read that has not been counted yet.
     pub apply_limit: Index,
+    /// For each edge, the time until which it gets views.
+    subscriptions: Vec<Nanos>,
+}
+
+impl ReadState {
+    pub fn new(edge_count: usize) -> ReadState {
+        ReadState { subscriptions: vec![Nanos(0); edge_count], ..ReadState::default() }
+    }
 }
 
 impl Apply {
@@ -117,7 +128,11 @@ impl Apply {
                     return false;
                 }
                 self.reads.pending_messages[edge_id] -= 1;
-                let Some(reads) = self.channels.edges[edge_id].1.try_recv() else { break };
+                let Some(mut reads) = self.channels.edges[edge_id].1.try_recv() else { break };
+                if reads.wants_views {
+                    self.reads.subscriptions[edge_id] = self.now.plus(SUBSCRIPTION_TIME);
+                }
+                self.queue_linearizable_reads(&mut reads);
                 let reads = self.deferred_reads[edge_id].defer_blocked(reads);
                 if !self.serve_reads(reads) {
                     return false;
@@ -190,7 +205,7 @@ impl Apply {
             if index == reads.items.len() {
                 break true;
             }
-            if self.machine.trim_read_cache() {
+            if self.machine.unshared_mut().trim_read_cache() {
                 self.reads.budget.visits = 0;
             }
             if self.reads.budget.visits == 0 {
@@ -203,7 +218,8 @@ impl Apply {
                 self.send_responses(reads.edge_id);
             }
             if index.is_multiple_of(PREFETCH_KEYS_MAX) && self.reads.budget.resume.is_none() {
-                self.prefetch_reads(&reads, index);
+                reads
+                    .prefetch_group(index, |realm, queries| self.machine.unshared_mut().prefetch_reads(realm, queries));
             }
             match self.reads.budget.resume.is_none().then(|| self.prepare_query(&reads, index)) {
                 Some(Readiness::Blocked) => break false,
@@ -290,13 +306,31 @@ impl Apply {
         }
     }
 
-    /// Prefetches the records of the next few reads into the CPU cache.
-    fn prefetch_reads(&mut self, reads: &Reads, index: usize) {
-        let group = &reads.items[index..reads.items.len().min(index + PREFETCH_KEYS_MAX)];
-        if group.len() > 1 && group.iter().all(|item| item.realm == group[0].realm) {
-            let mut queries = [&[][..]; PREFETCH_KEYS_MAX];
-            (index..).zip(&mut queries[..group.len()]).for_each(|(index, query)| *query = reads.query(index));
-            self.machine.prefetch_reads(group[0].realm, &queries[..group.len()]);
+    /// Moves the linearizable reads that an edge has forwarded to `waiting_reads`.
+    fn queue_linearizable_reads(&mut self, reads: &mut Reads) {
+        let Some(reads) = reads.extract(|item| item.is_linearizable) else { return };
+        for (item, query) in reads.iter() {
+            let groups = self.waiting_reads.entry(item.read_index).or_default();
+            if groups.last().is_none_or(|group| group.edge_id != reads.edge_id) {
+                groups.push(Reads { edge_id: reads.edge_id, ..Reads::default() });
+            }
+            groups.last_mut().expect("added above").push(item, query);
+        }
+    }
+
+    /// If no batch is left to apply, sends a view to each edge that wants one.
+    pub(super) fn open_views(&mut self) {
+        if !self.queue.is_empty() || !self.is_serving() || !self.can_serve_local_reads() {
+            return;
+        }
+        for (edge_id, (tx, _)) in self.channels.edges.iter_mut().enumerate() {
+            if self.now < self.reads.subscriptions[edge_id]
+                && tx.free_slots() > RESERVED_SLOTS
+                && tx.pending_count() < VIEW_BACKLOG_MAX
+                && let Some(view) = self.machine.open_view(edge_id, self.applied)
+            {
+                tx.send(EdgeOut::View(view));
+            }
         }
     }
 }

@@ -463,7 +463,12 @@ fn only_old_views_are_revoked_and_only_when_memory_is_low() {
         harness.apply_all();
         harness.take_edge_messages();
         let items = vec![ReadItem { realm: RealmId::Kv as u8, end: 1, ..ReadItem::default() }];
-        harness.edge.0.send(Reads { edge_id: 0, items, queries: vec![quorate_realms::kv::ops::READ_VIEW] });
+        harness.edge.0.send(Reads {
+            edge_id: 0,
+            wants_views: false,
+            items,
+            queries: vec![quorate_realms::kv::ops::READ_VIEW],
+        });
         harness.apply.turn(Nanos(0));
         let Some(EdgeOut::ReadResponses(mut responses)) = harness.edge.1.try_recv() else { panic!("no answer") };
         responses.kv_views.remove(0).1

@@ -24,12 +24,14 @@ impl Apply {
 
     pub(super) fn on_keep_alives(&mut self, keep_alives: KeepAlives) {
         self.ticks = self.ticks.max(keep_alives.time);
-        self.deferred_keep_alives.renew_or_defer(keep_alives, &mut self.machine, self.ticks);
+        self.deferred_keep_alives.renew_or_defer(keep_alives, self.machine.unshared_mut(), self.ticks);
     }
 
     /// Tells the senders of keep-alives which of their sessions and leases no longer exist.
     pub(super) fn report_expired(&mut self) {
-        while let Some(expired) = self.deferred_keep_alives.pop_expired(self.applied, &mut self.machine, self.ticks) {
+        while let Some(expired) =
+            self.deferred_keep_alives.pop_expired(self.applied, self.machine.unshared_mut(), self.ticks)
+        {
             self.notify_order(ApplyOut::Expired { to: expired.from, ids: expired.ids });
         }
     }
@@ -46,9 +48,9 @@ impl Apply {
             return self.tick_at;
         }
         // A timer starts at the time of its batch. If that batch was applied late, the timer is due although a keep-alive waits.
-        self.deferred_keep_alives.retry(&mut self.machine, self.ticks);
+        self.deferred_keep_alives.retry(self.machine.unshared_mut(), self.ticks);
         let mut commands = Vec::new();
-        let count = self.machine.poll_due_commands(self.ticks, limit, &mut commands);
+        let count = self.machine.unshared_mut().poll_due_commands(self.ticks, limit, &mut commands);
         if count > 0 {
             self.pending_timer_commands += count;
             self.notify_order(ApplyOut::TimerCommands { count: count as u32, commands });

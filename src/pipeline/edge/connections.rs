@@ -23,6 +23,7 @@ use quorate_observe::Throttle;
 use crate::edge::admin::EdgeAdminHandle;
 use crate::edge::counters::Counters;
 use crate::edge::limits::ConnectionLimits;
+use crate::edge::reads::ReadOrder;
 
 /// The reason why buffered input is not processed, although it may contain complete frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +47,7 @@ pub(super) struct Connection {
     /// The session, or `None` after the door has released it and only the last output remains to be sent.
     session: Option<AnySession>,
     link: Link,
+    read_order: ReadOrder,
     input: Vec<u8>,
     /// The length that `input` must reach before the session is called again.
     needed_bytes: usize,
@@ -196,6 +198,21 @@ impl Connections {
         !self.connections_to_retry.is_empty()
     }
 
+    /// Whether any connection has input that waits for its session or for a permit.
+    pub(super) fn has_blocked_input(&self) -> bool {
+        self.has_buffered_input() || !self.parked_connections.is_empty()
+    }
+
+    /// Returns `None` if the connection is closing or closed, or belongs to a door.
+    pub(super) fn read_order(&mut self, conn: ConnId) -> Option<&mut ReadOrder> {
+        let connection = find_connection(&mut self.slots, conn)?;
+        connection.link.close_reason.is_none().then_some(&mut connection.read_order)
+    }
+
+    pub(super) fn has_unsent_write(&self, conn: ConnId) -> bool {
+        self.get(conn).is_some_and(|connection| self.pending.has_unsent_write(&connection.link))
+    }
+
     pub(super) fn is_blocked_on_send(&self) -> bool {
         self.send_blocked_count > 0
     }
@@ -260,6 +277,7 @@ impl Connections {
             door_index: door_index(listener.door) as u8,
             session,
             link,
+            read_order: ReadOrder::default(),
             input: Vec::new(),
             needed_bytes: 1,
             input_block: InputBlock::Unblocked,

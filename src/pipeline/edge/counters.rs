@@ -27,6 +27,8 @@ counters!(
         writes_unknown: Total,
         /// Reads that were completed.
         reads: Total,
+        /// Reads that the edge served without the apply stage.
+        reads_from_view: Total,
         /// Linearizable reads that no quorum confirmed in time.
         reads_failed: Total,
         /// Requests that timed out, for any reason.

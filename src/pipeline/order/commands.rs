@@ -1,10 +1,11 @@
 //! Proposes commands to the log, and requests read indexes for linearizable reads.
 
-use quorate_base::Nanos;
+use quorate_base::{Index, Nanos};
 use quorate_journal::{BatchBuilder, flag};
+use quorate_realms::CurrentView;
 use quorate_replica::Msg;
 
-use crate::message::EdgeOut;
+use crate::message::{ApplyIn, EdgeOut, Reads};
 use crate::order::{Order, Proposal};
 
 /// The maximum bytes of commands in a batch that requests a snapshot while the log is full. Such a batch is proposed about once
@@ -100,6 +101,19 @@ impl Order {
         for reads in self.reads.take_expired(now, self.limits.read_timeout) {
             let tags = reads.items.iter().map(|item| item.tag).collect();
             self.channels.edges[reads.edge_id as usize].tx.send_or_queue(EdgeOut::ReadsFailed(tags));
+        }
+    }
+
+    /// Passes confirmed reads on. All reads of one realm take the same path, so they keep their order.
+    pub(super) fn release_reads(&mut self, index: Index, mut reads: Vec<Reads>) {
+        for edge_reads in reads.iter_mut().filter(|reads| reads.wants_views) {
+            if let Some(reads) = edge_reads.extract(|item| CurrentView::covers(item.realm)) {
+                self.channels.edges[usize::from(reads.edge_id)].tx.send_or_queue(EdgeOut::ReadAt { index, reads });
+            }
+        }
+        reads.retain(|reads| !reads.items.is_empty());
+        if !reads.is_empty() {
+            self.send_to_apply(ApplyIn::ReadAt { index, reads });
         }
     }
 }

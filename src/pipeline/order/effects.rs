@@ -71,7 +71,7 @@ impl Order {
                 Effect::BecameFollower { leader } => self.on_became_follower(leader),
                 Effect::ReadReady { id, index } => {
                     if let Some(reads) = self.reads.on_confirmed(id) {
-                        self.send_to_apply(ApplyIn::ReadAt { index, reads });
+                        self.release_reads(index, reads);
                     }
                 }
                 Effect::ReadFailed { id } => self.reads.on_failed(id),

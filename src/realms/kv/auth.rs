@@ -9,6 +9,7 @@ mod limits;
 mod lookups;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use quorate_base::{Nanos, work};
 use quorate_state::Table;
@@ -123,7 +124,7 @@ pub struct AuthSnapshot {
 }
 
 /// A decoded copy of the auth records in the `META` table.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Auth {
     settings: Settings,
     users: BTreeMap<Vec<u8>, User>,
@@ -316,6 +317,10 @@ impl Auth {
 }
 
 impl Kv {
+    pub(super) fn auth_mut(&mut self) -> &mut Auth {
+        Arc::make_mut(&mut self.auth)
+    }
+
     /// Executes an `AUTH` command. Returns true if permissions may have changed, so that watches must be checked again.
     pub(super) fn apply_auth(&mut self, user: u32, payload: &[u8], now: Nanos, effects: &mut Effects) -> bool {
         let out = &mut effects.reply;
@@ -366,8 +371,8 @@ impl Kv {
         }
         // As in etcd, enabling authentication does not raise the auth revision.
         let (scope, raises_revision) = (op.scope(&self.auth), !matches!(op, AuthOp::Enable { .. }));
-        if self.auth.apply_change(op)? {
-            self.auth.settings.revision += u64::from(raises_revision);
+        if self.auth_mut().apply_change(op)? {
+            self.auth_mut().settings.revision += u64::from(raises_revision);
             self.store_auth_change(scope);
         }
         Ok(())
@@ -375,7 +380,8 @@ impl Kv {
 
     /// Writes the changed auth records to the `META` table, and recomputes the merged permissions of the affected users.
     fn store_auth_change(&mut self, scope: ChangeScope) {
-        let (Auth { settings, users, roles, permissions }, table) = (&mut self.auth, &mut self.store.tables[META]);
+        let (Auth { settings, users, roles, permissions }, table) =
+            (Arc::make_mut(&mut self.auth), &mut self.store.tables[META]);
         match scope {
             ChangeScope::User { name, old_id } => {
                 permissions.remove(&old_id);
@@ -393,7 +399,7 @@ impl Kv {
                 table.put(table_key(&record_key(tag::ROLE, &name)), &archive!(&roles[&name]));
             }
             ChangeScope::All => {
-                self.auth.rebuild_permissions();
+                self.auth_mut().rebuild_permissions();
                 return self.store_auth();
             }
         }

@@ -33,7 +33,7 @@ impl KvImporter {
 
     /// Replaces all users and roles. `secret` is the key that signs tokens.
     pub fn set_auth(&mut self, snapshot: AuthSnapshot, secret: [u8; 32]) -> Result<(), Status> {
-        self.kv.auth.replace(snapshot, secret)
+        self.kv.auth_mut().replace(snapshot, secret)
     }
 
     /// Completes the import. The store's revision becomes at least `revision`, and history below `compact_revision` is dropped.

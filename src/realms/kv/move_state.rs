@@ -306,7 +306,7 @@ impl Kv {
             (Loading | Following | Fencing, MoveOp::SetLeases(leases)) => self.copy_leases(&leases, ctx.ticks, effects),
             (Loading | Following, MoveOp::SetAuth { users, secret }) => {
                 effects.work = work::TURN_BUDGET;
-                self.auth.replace(users, secret)?;
+                self.auth_mut().replace(users, secret)?;
                 self.store_auth();
                 self.force_watch_resync(effects);
             }

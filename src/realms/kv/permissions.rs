@@ -15,7 +15,7 @@ use crate::reply::Status;
 type KeyRange = (Vec<u8>, Option<Vec<u8>>);
 
 /// The merged permissions of a user's roles. The ranges are sorted and neither overlap nor adjoin.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct UserPermissions {
     pub is_root: bool,
     read: Vec<KeyRange>,
@@ -23,6 +23,10 @@ pub struct UserPermissions {
 }
 
 impl UserPermissions {
+    pub fn can_read(&self, range: &ops::ArchivedRange) -> bool {
+        self.is_root || covers(&self.read, &range.key, &range.end)
+    }
+
     pub fn can_write_some_key(&self) -> bool {
         self.is_root || !self.write.is_empty()
     }
@@ -285,7 +289,7 @@ impl Kv {
         let is_allowed = permissions.is_root
             || match Query::open(query) {
                 None => false,
-                Some(ArchivedQuery::Range(range)) => covers(&permissions.read, &range.key, &range.end),
+                Some(ArchivedQuery::Range(range)) => permissions.can_read(range),
                 Some(ArchivedQuery::HistoryQuery(history)) => {
                     history.key.is_empty() || covers(&permissions.read, &history.key, &history.end)
                 }

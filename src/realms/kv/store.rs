@@ -237,10 +237,14 @@ impl Store {
 
     /// A copy-on-write view of the current state.
     pub fn view(&self) -> Store {
-        let (tables, history) = (self.tables.each_ref().map(Table::view), self.history.view());
+        Store { history: self.history.view(), ..self.view_of_keys() }
+    }
+
+    /// Like `view`, but without the history. Only the current revision is readable.
+    pub fn view_of_keys(&self) -> Store {
         Store {
-            tables,
-            history,
+            tables: self.tables.each_ref().map(Table::view),
+            history: History::default(),
             deleted_keys: self.deleted_keys.view(),
             record_buf: Vec::new(),
             copied_bytes: 0,

@@ -86,6 +86,10 @@ impl Tree {
         AuthIds::take(payload).map(|(_, record)| record)
     }
 
+    pub(super) fn query_opcode(query: &[u8]) -> Option<i32> {
+        Reader::new(AuthIds::take(query.get(8..)?)?.1).i32().ok()
+    }
+
     /// Extracts the jute request record from a query.
     pub(super) fn query_record(query: &[u8]) -> Option<&[u8]> {
         AuthIds::take(query.get(8..)?)?.1.get(4..)
@@ -116,7 +120,7 @@ fn prefetch_node(path: &[u8], prefetcher: &mut LeafPrefetcher<'_>) {
     }
 }
 
-fn first_path(record: &[u8]) -> Option<&[u8]> {
+pub(super) fn first_path(record: &[u8]) -> Option<&[u8]> {
     let (length, rest) = record.split_first_chunk::<4>()?;
     let path = rest.get(..usize::try_from(i32::from_be_bytes(*length)).ok()?)?;
     (path.first() == Some(&b'/') && path.len() <= PATH_MAX).then_some(path)

@@ -5,8 +5,6 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::Tree;
-use super::acl::AuthIds;
-use super::jute::Reader;
 use super::node::Node;
 use super::ops::op;
 use super::read::internal_op;
@@ -26,22 +24,25 @@ impl fmt::Debug for ReadView {
     }
 }
 
+/// Whether a query reads many znodes, and needs none of the derived indexes.
+pub(super) fn is_listing(opcode: i32) -> bool {
+    matches!(
+        opcode,
+        op::GET_CHILDREN
+            | op::GET_CHILDREN2
+            | op::GET_ALL_CHILDREN_NUMBER
+            | op::MULTI_READ
+            | op::FILTERED_LIST
+            | op::LIST_WITH_DATA
+            | op::LIST_RECURSIVE
+            | internal_op::KEEPER_MULTI_READ
+    )
+}
+
 impl Tree {
     /// Returns a view on which to run this query, or `None` if the operation cannot run on a view.
     pub fn view_for_query(&self, query: &[u8], visits_per_turn: usize) -> Option<Arc<ReadView>> {
-        let (_, rest) = AuthIds::take(query.get(8..)?)?;
-        let can_use_view = matches!(
-            Reader::new(rest).i32().ok()?,
-            op::GET_CHILDREN
-                | op::GET_CHILDREN2
-                | op::GET_ALL_CHILDREN_NUMBER
-                | op::MULTI_READ
-                | op::FILTERED_LIST
-                | op::LIST_WITH_DATA
-                | op::LIST_RECURSIVE
-                | internal_op::KEEPER_MULTI_READ
-        );
-        can_use_view.then(|| Arc::new(ReadView { visits_per_turn, ..self.admin_view() }))
+        is_listing(Tree::query_opcode(query)?).then(|| Arc::new(ReadView { visits_per_turn, ..self.admin_view() }))
     }
 
     /// Returns a view for the dashboard, which reads znodes without checking ACLs.

@@ -5,6 +5,8 @@
 //! allocations, so each level takes several steps, and each step prefetches the data of the next step. The subsequent writes
 //! reuse the resulting paths.
 
+use std::sync::atomic::Ordering;
+
 use super::inner::{Children, Inner, Node, PartialSearch};
 use super::leaf::Leaf;
 use super::page::{Page, PageView};
@@ -37,6 +39,22 @@ impl Table {
         let (slot, leaf) = (path.slot.ok()?, self.leaf(path)?);
         let page = PageView(leaf.resident_page()?);
         (slot < page.count() && page.key(slot) == *key).then_some((index, leaf))
+    }
+
+    /// Looks up a key without reading from the disk, and marks its leaf as used. Returns the value and the page that covers the
+    /// key, or `None` if that page is evicted.
+    #[inline]
+    pub fn get_resident(&self, key: &[u8]) -> Option<(Option<&[u8]>, &Page)> {
+        let (slot, leaf) = match (self.cached_path(key), &self.path_cache) {
+            (Some((index, leaf)), Some(cache)) => (cache.paths[index].1.slot.ok(), leaf.resident()?),
+            _ => (None, self.leaves_from(key).0[0].resident()?),
+        };
+        // An unconditional store would take the cache line away from the other cores.
+        if !leaf.is_used.load(Ordering::Relaxed) {
+            leaf.is_used.store(true, Ordering::Relaxed);
+        }
+        let page = PageView(&leaf.page);
+        Some((slot.or_else(|| page.find(key).ok()).map(|slot| page.value(slot)), &leaf.page))
     }
 
     /// Returns the cached path to `key` if it is still valid, and otherwise searches the tree.

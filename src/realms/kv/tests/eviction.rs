@@ -161,7 +161,7 @@ fn scan_step_loads_few_large_values() {
 #[test]
 fn denied_write_prefetches_no_leaves() {
     let mut kv = EvictedKv::with_keys(10, 1_100).kv;
-    kv.auth.replace(ops::AuthSnapshot { enabled: true, ..Default::default() }, [1; 32]).unwrap();
+    kv.auth_mut().replace(ops::AuthSnapshot { enabled: true, ..Default::default() }, [1; 32]).unwrap();
     let mut prefetch = PrefetchSet::new();
     kv.request_leaves(&command(WRITE, &Op::Delete(delete_all()).encode()), &mut prefetch);
     assert!(prefetch.is_empty());

@@ -17,7 +17,7 @@ fn kv_with_permissions(permissions: impl Iterator<Item = (Vec<u8>, Vec<u8>)>, le
     let make_user = |name: &str, role: &str| (name.into(), Vec::new(), vec![role.into()]);
     let roles = vec![("writer".into(), permissions.map(|(key, end)| Permission { key, end, kind: 2 }).collect())];
     let users = vec![make_user("root", "root"), make_user("ann", "writer")];
-    kv.auth.replace(ops::AuthSnapshot { enabled: true, revision: 1, users, roles }, [1; 32]).unwrap();
+    kv.auth_mut().replace(ops::AuthSnapshot { enabled: true, revision: 1, users, roles }, [1; 32]).unwrap();
     kv
 }
 

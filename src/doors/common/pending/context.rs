@@ -1,0 +1,186 @@
+//! The interface between a session and its edge.
+
+use quorate_base::ports::{Datagrams, Endpoints, Listener};
+use quorate_base::{ConnId, Index, MemberChange, Nanos};
+use quorate_state::RealmId;
+
+use super::{INTERNAL_SLOT, PendingRequests, Requester, WriteHeader};
+use crate::{ClusterView, Consistency, HasDoorId, Link};
+
+/// The context through which a session issues requests and writes responses during one call.
+pub struct Cx<'a> {
+    pub now: Nanos,
+    pub conn: ConnId,
+    /// Whether this node is in contact with a leader that has a quorum.
+    pub is_serving: bool,
+    /// The user whose permissions apply to this call's reads, or 0 for an anonymous client.
+    pub user: u32,
+    link: &'a mut Link,
+    pending: &'a mut PendingRequests,
+}
+
+impl<'a> Cx<'a> {
+    pub fn new(
+        now: Nanos,
+        conn: ConnId,
+        is_serving: bool,
+        link: &'a mut Link,
+        pending: &'a mut PendingRequests,
+    ) -> Cx<'a> {
+        Cx { now, conn, is_serving, user: 0, link, pending }
+    }
+
+    /// Whether the edge can accept another write or read from this connection. Call this method before each frame that issues a
+    /// request.
+    pub fn can_admit(&self) -> bool {
+        self.pending.can_admit_from(self.link)
+    }
+
+    /// Like `can_admit`, but ignores how many reads of this connection are pending.
+    pub fn can_admit_write(&self) -> bool {
+        self.pending.can_admit()
+    }
+
+    /// Fires `Door::on_alarm` early, as soon as the edge admits requests again.
+    pub fn alarm_when_admitted(&mut self) {
+        self.link.awaits_permit = true;
+    }
+
+    pub fn cluster_view(&self) -> &ClusterView {
+        &self.pending.cluster_view
+    }
+
+    /// The highest applied log index that this edge knows of.
+    pub fn applied(&self) -> Index {
+        self.pending.applied
+    }
+
+    /// Submits a command to the log and returns its sequence number. `payload` must only append to the vector. `token` is
+    /// returned with the outcome. If the log cannot hold the payload, the outcome is the realm's error reply.
+    pub fn write(&mut self, header: &WriteHeader, token: u64, payload: impl FnOnce(&mut Vec<u8>)) -> u64 {
+        self.link.last_write_sequence = self.pending.write(self.now, header, self.conn, token, payload);
+        self.link.last_write_sequence
+    }
+
+    /// Like `write`, but the outcome goes to `Door::on_internal_outcome`, so it arrives even if the connection has closed.
+    pub fn write_for_door<S: HasDoorId>(
+        &mut self,
+        header: &WriteHeader,
+        token: u64,
+        payload: impl FnOnce(&mut Vec<u8>),
+    ) -> u64 {
+        let door_conn = ConnId { slot: INTERNAL_SLOT, generation: S::DOOR_ID };
+        self.link.last_write_sequence = self.pending.write(self.now, header, door_conn, token, payload);
+        self.link.last_write_sequence
+    }
+
+    /// Issues a read. `query` appends the query in the realm's encoding. `token` is returned with the result.
+    pub fn read(&mut self, realm: RealmId, consistency: Consistency, token: u64, query: impl FnOnce(&mut Vec<u8>)) {
+        let requester = Requester::new(self.conn, token, self.now, consistency);
+        self.link.read_window.on_read(self.pending.read(realm, requester, self.user, 0, query));
+    }
+
+    /// Issues a local read that runs between the write with sequence number `write_sequence` and the edge's next write. If
+    /// `write_sequence` is 0, the read runs on the current state. The read never observes a write that this edge issues later.
+    pub fn read_after(&mut self, realm: RealmId, write_sequence: u64, token: u64, query: impl FnOnce(&mut Vec<u8>)) {
+        let requester = Requester::new(self.conn, token, self.now, Consistency::Local);
+        self.link.read_window.on_read(self.pending.read(realm, requester, self.user, write_sequence, query));
+    }
+
+    /// Requests a membership change or a leadership transfer from the leader. The result arrives as `ReadResult::MemberChange`.
+    pub fn change_members(&mut self, change: MemberChange, token: u64) {
+        let requester = Requester::new(self.conn, token, self.now, Consistency::Linearizable);
+        let tag = self.pending.allocate_read(requester);
+        self.link.read_window.on_read(0);
+        self.pending.member_changes.push((tag, change));
+    }
+
+    /// Sends a keep-alive for this session or lease to the leader. The keep-alive may be lost, and the leader responds only to
+    /// reject it (see `Door::on_expired`).
+    pub fn keep_alive(&mut self, realm: RealmId, id: u64) {
+        if self.pending.keep_alives.len() < self.pending.limits.keep_alives {
+            self.pending.keep_alives.push((realm as u8, id));
+        } else {
+            self.pending.keep_alives_dropped += 1;
+        }
+    }
+
+    /// The buffer to which responses are appended.
+    pub fn out(&mut self) -> &mut Vec<u8> {
+        self.link.out(|| self.pending.take_buffer())
+    }
+
+    /// Returns the results of `out` and `cluster_view` together, so that both can be borrowed at once.
+    pub fn out_and_cluster_view(&mut self) -> (&mut Vec<u8>, &ClusterView) {
+        let PendingRequests { buffer_pool, cluster_view, .. } = &mut *self.pending;
+        (self.link.out(|| buffer_pool.pop().unwrap_or_default()), cluster_view)
+    }
+
+    /// The number of buffered output bytes that have not been passed to the network.
+    pub fn out_len(&self) -> usize {
+        self.link.unsent_bytes()
+    }
+
+    /// Sends a datagram at the end of the turn. `write` must only append to the vector.
+    pub fn send_datagram(&mut self, listener: Listener, to: impl Into<Endpoints>, write: impl FnOnce(&mut Vec<u8>)) {
+        let batches = &mut self.pending.datagrams;
+        let index = batches.iter().position(|(candidate, _)| *candidate == listener).unwrap_or_else(|| {
+            batches.push((listener, Datagrams::default()));
+            batches.len() - 1
+        });
+        batches[index].1.push(to, write);
+    }
+
+    /// Stops reading from this connection, and closes it once the buffered output is sent.
+    pub fn close(&mut self, reason: &'static str) {
+        self.link.close_reason.get_or_insert(reason);
+    }
+
+    /// Records that the client has presented valid credentials. When the connection table is full, unauthenticated clients are
+    /// evicted first.
+    pub fn mark_authenticated(&mut self) {
+        if !std::mem::replace(&mut self.link.is_authenticated, true) {
+            self.pending.authenticated.push(self.conn);
+        }
+    }
+
+    pub fn is_authenticated(&self) -> bool {
+        self.link.is_authenticated
+    }
+
+    pub fn is_closing(&self) -> bool {
+        self.link.close_reason.is_some()
+    }
+
+    /// Charges the work budget of this turn with as much work as writing `bytes` bytes would take.
+    pub fn spend(&mut self, bytes: usize) {
+        self.pending.work_spent += bytes;
+    }
+
+    /// Whether the work charged through `spend` has used up the work budget of this turn. If so, the session should treat this
+    /// like a false result of `can_admit`.
+    pub fn has_spent_turn(&self) -> bool {
+        self.pending.work_spent >= quorate_base::work::TURN_BUDGET
+    }
+
+    /// Closes another connection of this edge at the end of the turn.
+    pub fn evict(&mut self, conn: ConnId, reason: &'static str) {
+        self.pending.evicted.push((conn, reason));
+    }
+
+    /// Logs that a request of this client has timed out. `reason` describes what the request was waiting for.
+    pub fn log_timeout(&mut self, reason: &'static str) {
+        self.pending.timed_out.push((self.conn, reason));
+    }
+
+    /// Schedules `Door::on_alarm`, replacing the previous alarm. `Nanos::MAX` cancels it. A time in the past is moved to just
+    /// after now, so that a session cannot trap its edge in a loop.
+    pub fn set_alarm(&mut self, deadline: Nanos) {
+        self.link.alarm = deadline.max(Nanos(self.now.0 + 1));
+    }
+
+    /// Fires `Door::on_alarm` early, as soon as some buffered output has been sent.
+    pub fn alarm_when_drained(&mut self) {
+        self.link.awaits_drain = true;
+    }
+}

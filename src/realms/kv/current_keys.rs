@@ -1,0 +1,57 @@
+//! The `kv` realm's part of a `CurrentView`.
+
+use std::sync::Arc;
+
+use quorate_protocol::fast_path;
+
+use super::auth::Auth;
+use super::ops::{self, ArchivedQuery, ArchivedRange, Query};
+use super::read::RangeBuilder;
+use super::store::{KEYS, Store};
+use super::{Kv, QUERY_BASE_VISITS, VISITS_PER_TURN, prefetch_keys};
+use crate::QueryBudget;
+
+/// The newest version of each key, and the permissions that apply to it.
+pub struct CurrentKeys {
+    store: Store,
+    auth: Arc<Auth>,
+}
+
+/// Decodes a valid query for a range at the current revision.
+fn current_range(query: &[u8]) -> Option<&ArchivedRange> {
+    let ArchivedQuery::Range(range) = Query::open(query)? else { return None };
+    (range.revision == 0 && range.check().is_ok() && ops::strip_view_prefix(query).is_none()).then_some(range)
+}
+
+impl CurrentKeys {
+    pub(crate) fn new(kv: &Kv) -> Option<CurrentKeys> {
+        kv.move_state.is_primary().then(|| CurrentKeys { store: kv.store.view_of_keys(), auth: kv.auth.clone() })
+    }
+
+    pub(crate) fn supports(query: &[u8]) -> bool {
+        current_range(query).is_some()
+    }
+
+    pub(crate) fn prefetch(&mut self, queries: &[&[u8]]) {
+        prefetch_keys(&mut self.store.tables[KEYS], queries, fast_path::range_key);
+    }
+
+    /// Returns `None` for a denied query, so that the apply stage reports the error.
+    fn permitted_range<'a>(&self, user: u32, query: &'a [u8]) -> Option<&'a ArchivedRange> {
+        let can_read = |range| self.auth.permissions(user).is_ok_and(|permissions| permissions.can_read(range));
+        current_range(query).filter(|range| !self.auth.is_enabled() || can_read(range))
+    }
+
+    pub(crate) fn read(&self, user: u32, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> bool {
+        let Some(range) = self.permitted_range(user, query) else { return false };
+        let keys = &self.store.tables[KEYS];
+        if keys.evicted_count() > 0 && (!range.end.is_empty() || keys.get_resident(&range.key).is_none()) {
+            return false;
+        }
+        let (mut builder, mut visits, revision) = (RangeBuilder::begin(out), VISITS_PER_TURN, self.store.revision);
+        let (next_key, _) = builder.scan_step(&self.store, range, None, revision, &mut visits, out);
+        builder.finish(range, next_key, revision, out);
+        budget.spend(QUERY_BASE_VISITS + VISITS_PER_TURN - visits, out.len());
+        true
+    }
+}

@@ -1,0 +1,53 @@
+//! The tree realm's part of a `CurrentView`.
+
+use super::Tree;
+use super::ops::op;
+use super::prefetch::first_path;
+use super::read_view::is_listing;
+use super::store::{table, with_key};
+use crate::{Progress, QueryBudget, Realm};
+
+/// A query that needs more record visits goes to the apply stage.
+const VISITS_MAX: usize = 500;
+
+/// The znodes and their ACLs, without the indexes that are derived from them.
+pub(crate) struct CurrentNodes(Tree);
+
+fn reads_one_node(opcode: i32) -> bool {
+    matches!(opcode, op::EXISTS | op::GET_DATA | op::GET_ACL | op::SYNC)
+}
+
+impl CurrentNodes {
+    pub fn new(tree: &Tree) -> CurrentNodes {
+        CurrentNodes(Tree::from_store(tree.store.view(), tree.zxid))
+    }
+
+    pub fn supports(query: &[u8]) -> bool {
+        Tree::query_opcode(query).is_some_and(|opcode| reads_one_node(opcode) || is_listing(opcode))
+    }
+
+    pub fn prefetch(&mut self, queries: &[&[u8]]) {
+        self.0.prefetch_reads(queries);
+    }
+
+    pub fn read(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> bool {
+        if !CurrentNodes::supports(query) || self.may_need_disk(query) {
+            return false;
+        }
+        let mut query_budget = QueryBudget { visits: VISITS_MAX, resume: None };
+        let progress = self.0.execute_query(query, &mut query_budget, out);
+        // A query that has reached the limit may have exceeded it by far, for example with a large ACL.
+        budget.spend(if query_budget.visits == 0 { budget.visits } else { VISITS_MAX - query_budget.visits }, 0);
+        progress == Progress::Done
+    }
+
+    fn may_need_disk(&self, query: &[u8]) -> bool {
+        let nodes = &self.0.store.tables[table::NODES];
+        if nodes.evicted_count() == 0 {
+            return false;
+        }
+        let path = Tree::query_record(query).and_then(first_path);
+        !Tree::query_opcode(query).is_some_and(reads_one_node)
+            || path.is_none_or(|path| with_key(path, |key| nodes.get_resident(key).is_none()))
+    }
+}
