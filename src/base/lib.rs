@@ -16,6 +16,7 @@ mod members;
 pub mod permissions;
 pub mod ports;
 mod rng;
+mod send_buffer;
 pub mod work;
 
 pub use block::{Block, BlockMut, PAGE};
@@ -29,3 +30,4 @@ pub use ids::{
 pub use members::{MEMBERS_MAX, Member, Membership, Plan, Role, STEPS_MAX, Step, host_of};
 pub use permissions::{ANYBODY, Permission, Permissions};
 pub use rng::Rng;
+pub use send_buffer::SendBuffer;

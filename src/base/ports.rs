@@ -7,7 +7,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use crate::{Block, ConnId, Identity, Index, Nanos};
+use crate::{Block, ConnId, Identity, Index, Nanos, SendBuffer};
 
 /// Identifies a listener by its door's position in the list of doors and by its `index` within that door.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -131,6 +131,10 @@ impl NetEvent<'_> {
 pub trait Net {
     /// Sends all of `buffer`. Only one send per connection may be in flight: wait for `Sent`.
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>);
+    /// Like `send`, for output that may refer to pages. The default implementation copies them.
+    fn send_vectored(&mut self, conn: ConnId, buffer: SendBuffer) {
+        self.send(conn, buffer.into_vec());
+    }
     /// Pauses or resumes receiving on the connection, to apply back-pressure.
     fn pause(&mut self, conn: ConnId, is_paused: bool);
     /// Like `pause`, but bytes that were already received may still be delivered, so that the caller can account for

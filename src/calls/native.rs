@@ -97,7 +97,8 @@ impl RandomClient for NativeClient {
             RequestKind::CancelWatch => self.watch_request_ids.pop().unwrap_or(0).to_le_bytes().to_vec(),
             RequestKind::Ping => dict.text(rng).to_vec(),
         };
-        wire::put_frame(out, kind as u8, request_id, &body);
+        let flags = if request_id.is_multiple_of(2) { wire::ARCHIVED } else { 0 };
+        wire::put_flagged_frame(out, kind as u8, flags, request_id, &body);
         format!("{kind:?}")
     }
 
@@ -117,7 +118,7 @@ impl RandomClient for NativeClient {
                         self.session = u64::from_le_bytes(*id);
                     }
                 }
-                ResponseKind::Pong => self.counts.record(true),
+                ResponseKind::Pong | ResponseKind::Found => self.counts.record(true),
                 ResponseKind::Error => self.counts.record(false),
                 ResponseKind::WatchEnded => self.counts.record(body.starts_with(&[0, 0])),
                 ResponseKind::Event | ResponseKind::LeaseExpired => {}

@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use quorate_protocol::found::{ArchivedFound, ArchivedKv};
 use quorate_protocol::ops::{Delete, Grant, HistoryQuery, Op, Put, Range, Txn};
 
 use super::calls::{Calls, Request};
@@ -43,6 +44,18 @@ impl Client {
         self.reads_locally = local;
     }
 
+    /// Like [`Client::get`], but lends the key and its value from the receive buffer. It neither copies nor allocates.
+    pub fn get_ref(&mut self, key: &[u8]) -> Result<Option<&ArchivedKv>, Error> {
+        let request_id = self.pipe.start_get(key, self.reads_locally)?;
+        Ok(self.pipe.finish_ref(request_id)?.kvs.first())
+    }
+
+    /// Like [`Client::range_once`], but lends the result from the receive buffer.
+    pub fn range_ref(&mut self, range: Range) -> Result<&ArchivedFound, Error> {
+        let request_id = self.pipe.start_range(range, self.reads_locally)?;
+        self.pipe.finish_ref(request_id)
+    }
+
     operations!(blocking);
 
     /// Starts a watch. See [`Pipe::watch`].
@@ -63,6 +76,10 @@ impl Calls for Client {
     async fn send(&mut self, request: Request) -> Result<Vec<u8>, Error> {
         let request_id = request.start(&mut self.pipe)?;
         self.pipe.finish(request_id)
+    }
+
+    async fn range_once(&mut self, range: &Range) -> Result<Ranged, Error> {
+        self.range_ref(range.clone()).map(Ranged::from)
     }
 
     fn reads_locally(&self) -> bool {

@@ -1,5 +1,6 @@
 //! The client's operations. They are implemented once, and shared by the blocking and the async client.
 
+use quorate_protocol::found::Found;
 use quorate_protocol::ops::{Delete, Grant, Op, Put, Query, Range, Sort, Txn, Write, flag};
 
 use crate::responses::{self, Deleted, Kv, Lease, Outcome, Ranged, Totals};
@@ -56,6 +57,8 @@ pub(crate) enum Request {
     Write(Vec<u8>),
     /// A query, which is linearizable unless `local` is set.
     Query { query: Query, local: bool },
+    /// An encoded `Query::Range`, whose result is an archive.
+    Range { query: Vec<u8>, local: bool },
     /// A request to renew the lease with this id.
     KeepAlive(u64),
 }
@@ -65,6 +68,7 @@ impl Request {
         match self {
             Request::Write(encoded) => pipe.start_write_bytes(encoded),
             Request::Query { query, local } => pipe.start_query(query, *local),
+            Request::Range { query, local } => pipe.start_archived(query, *local),
             Request::KeepAlive(lease) => pipe.start_keep_alive(*lease),
         }
     }
@@ -198,8 +202,9 @@ pub(crate) trait Calls {
     }
 
     async fn range_once(&mut self, range: &Range) -> Result<Ranged, Error> {
-        let bytes = self.query(Query::Range(range.clone())).await?;
-        responses::parse_range(&responses::parse_single(&bytes)?)
+        let query = Query::Range(range.clone()).encode();
+        let archive = self.send(Request::Range { query, local: self.reads_locally() }).await?;
+        Found::open(&archive).map(Ranged::from).ok_or(UNEXPECTED_REPLY)
     }
 
     async fn totals(&mut self) -> Result<Totals, Error> {

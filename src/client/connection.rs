@@ -13,8 +13,11 @@ pub(super) struct Connection {
     socket: Socket,
     output: Vec<u8>,
     input: Vec<u8>,
+    /// The number of bytes at the start of `input` that have been received. The rest is free space.
+    received_bytes: usize,
     /// The number of bytes at the start of `input` that have been parsed.
     parsed_bytes: usize,
+    last_body_len: usize,
     /// When the server last sent anything.
     pub(super) last_received: Instant,
     /// The maximum size of a request body that the server accepts.
@@ -23,9 +26,14 @@ pub(super) struct Connection {
     pub(super) stall_timeout: Duration,
 }
 
-/// Once this many bytes of output are buffered, they are sent without waiting for `flush`. It is also the size of each socket
-/// read.
+/// Once this many bytes of output are buffered, they are sent without waiting for `flush`. It is also the size of a socket read,
+/// unless a large frame is incomplete.
 const FLUSH_BYTES: usize = 64 << 10;
+
+/// The start of an incomplete frame moves to the front of the receive buffer if it has at most this many bytes.
+const MOVED_BYTES_MAX: usize = 1 << 10;
+/// Limits the memory that the header of a frame can make the client allocate.
+const READ_BYTES_MAX: usize = 4 << 20;
 
 /// How long a socket write may block before the client pauses to read input. The server stops reading requests while its replies
 /// are unread, so blocking indefinitely could deadlock.
@@ -60,7 +68,9 @@ impl Connection {
             socket,
             output: vec![],
             input: vec![],
+            received_bytes: 0,
             parsed_bytes: 0,
+            last_body_len: 0,
             last_received,
             body_max: 0,
             stall_timeout,
@@ -140,20 +150,14 @@ impl Connection {
 
     /// Waits for input. Returns false if no input arrives before the deadline.
     pub(super) fn receive(&mut self, deadline: Instant) -> io::Result<bool> {
-        if self.parsed_bytes > 0 {
-            self.input.drain(..self.parsed_bytes);
-            self.parsed_bytes = 0;
-        }
+        let end = self.prepare_input();
         loop {
             let remaining_time = deadline.saturating_duration_since(Instant::now()).max(Duration::from_micros(50));
             self.socket.stream().set_read_timeout(Some(remaining_time))?;
-            let start = self.input.len();
-            self.input.resize(start + FLUSH_BYTES, 0);
-            let result = self.socket.read(&mut self.input[start..]);
-            self.input.truncate(start + *result.as_ref().unwrap_or(&0));
-            match result {
+            match self.socket.read(&mut self.input[self.received_bytes..end]) {
                 Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
-                Ok(_) => {
+                Ok(count) => {
+                    self.received_bytes += count;
                     self.last_received = Instant::now();
                     return Ok(true);
                 }
@@ -164,14 +168,42 @@ impl Connection {
         }
     }
 
+    /// Makes room for the next socket read, and returns the offset at which that read must end.
+    fn prepare_input(&mut self) -> usize {
+        let unparsed = self.parsed_bytes..self.received_bytes;
+        let read_len = match wire::take_frame(&mut &self.input[unparsed.clone()], u32::MAX) {
+            // Complete a large frame in place, and read nothing beyond it. The buffer is then empty once that frame is parsed.
+            // With TLS, such a read could leave decrypted bytes behind, for which no poll of the socket would return.
+            Ok(ParseResult::Incomplete(len))
+                if unparsed.len() > MOVED_BYTES_MAX && matches!(self.socket, Socket::Plain(_)) =>
+            {
+                (len - unparsed.len()).min(READ_BYTES_MAX)
+            }
+            _ if unparsed.start == 0 => FLUSH_BYTES,
+            _ => {
+                (self.parsed_bytes, self.received_bytes) = (0, unparsed.len());
+                self.input.copy_within(unparsed, 0);
+                FLUSH_BYTES
+            }
+        };
+        self.last_body_len = 0;
+        self.input.resize(self.input.len().max(self.received_bytes + read_len), 0);
+        self.received_bytes + read_len
+    }
+
+    /// The body of the frame that `next_frame` has just returned.
+    pub(super) fn last_body(&self) -> &[u8] {
+        &self.input[self.parsed_bytes - self.last_body_len..self.parsed_bytes]
+    }
+
     /// Returns the next frame from the input received so far, or `None` if no frame is complete. Does not wait.
     pub(super) fn next_frame(&mut self) -> io::Result<Option<(Header, &[u8])>> {
-        let input_len = self.input.len();
-        let mut rest = &self.input[self.parsed_bytes..];
+        let mut rest = &self.input[self.parsed_bytes..self.received_bytes];
         match wire::take_frame(&mut rest, u32::MAX) {
             Ok(ParseResult::Incomplete(_)) => Ok(None),
             Ok(ParseResult::Frame(header, body)) => {
-                self.parsed_bytes = input_len - rest.len();
+                self.parsed_bytes = self.received_bytes - rest.len();
+                self.last_body_len = body.len();
                 Ok(Some((header, body)))
             }
             Err(_) => Err(invalid_data("the frame has an unsupported version")),

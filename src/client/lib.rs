@@ -1,19 +1,23 @@
-//! The native client of quorate, with blocking, pipelined and async calls. Begin with [`Client`] or [`AsyncClient`].
+//! The native client of quorate, with zero-copy reads. The result of a read is an [rkyv](https://rkyv.org) archive. The client
+//! validates it, and lends it to you straight from its receive buffer:
+//!
+//! ```no_run
+//! use quorate_client::{ArchivedKv, Client, Config};
+//!
+//! let mut client = Client::connect(Config::new(["127.0.0.1:7411"]))?;
+//! client.put(b"greeting", b"hello")?;
+//! let kv: &ArchivedKv = client.get_ref(b"greeting")?.expect("it was just written");
+//! assert_eq!(kv.value.as_slice(), b"hello"); // No copy and no allocation. `kv` is valid until the next call.
+//! # Ok::<(), quorate_client::Error>(())
+//! ```
+//!
+//! [`Client::range_ref`] and [`Pipe::finish_ref`] do the same for ranges and pipelined reads. [`Client::get`] and the calls of
+//! [`AsyncClient`] return owned values.
 //!
 //! [`Client`] offers one call per operation. It is built on [`Pipe`], which pipelines requests: `start_*` sends a request and
 //! `finish` waits for its response. Both reconnect automatically to the next server in the list, and retry pending requests where
 //! that is safe. Reads are always retried, and writes only within an exactly-once session. Outside a session, a write whose
 //! connection broke fails with [`Error::Unknown`], because it may have been applied.
-//!
-//! ```no_run
-//! use quorate_client::{Client, Config};
-//!
-//! let mut client = Client::connect(Config::new(["127.0.0.1:7411"]))?;
-//! client.put(b"greeting", b"hello")?;
-//! let found = client.get(b"greeting")?.expect("it was just written");
-//! assert_eq!(found.value, b"hello");
-//! # Ok::<(), quorate_client::Error>(())
-//! ```
 //!
 //! To send many requests without waiting for each response:
 //!
@@ -67,6 +71,7 @@ pub use blocking::Client;
 pub use config::{Config, Session, Tls};
 pub use error::Error;
 pub use pipe::{Completion, Pipe, RequestId};
+pub use quorate_protocol::found::{ArchivedFound, ArchivedKv};
 pub use quorate_protocol::ops::{
     Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step, Target, Txn, flag,
 };

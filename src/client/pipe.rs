@@ -1,11 +1,14 @@
 //! Pipelines requests over one connection, and reconnects when it breaks.
 
+mod ranges;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use quorate_protocol::OpenSession;
+use quorate_protocol::found::Found;
 use quorate_protocol::ops::{self, HistoryQuery, Op, Query};
 use quorate_protocol::reply::{Reply, Status};
 use quorate_protocol::wire::{
@@ -15,6 +18,7 @@ use quorate_protocol::wire::{
 use super::config::Config;
 use super::connection::Connection;
 use super::error::Error;
+use super::responses::MALFORMED_REPLY;
 use super::watch::{Changes, WatchId, Watches};
 
 /// Identifies a started request until its result has been collected.
@@ -45,6 +49,12 @@ pub struct Pipe {
     /// The highest revision seen in any response. It is sent in the handshake, so that a lagging server does not return older
     /// state than this client has already seen.
     seen_revision: u64,
+    /// The id of the read that `finish_ref` waits for.
+    awaited_read: Option<u64>,
+    /// The last result of `finish_ref`. It is empty if that result is in the receive buffer.
+    lent_result: Vec<u8>,
+    /// Empty buffers for small requests.
+    spare_buffers: Vec<Vec<u8>>,
 }
 
 /// The exactly-once session.
@@ -56,6 +66,7 @@ struct ActiveSession {
 
 struct PendingRequest {
     frame: Vec<u8>,
+    flags: u16,
     retry: Retry,
     /// Whether the caller has stopped waiting for the result. The request is still tracked, because a write occupies a slot in
     /// the session's window until it has completed.
@@ -92,6 +103,9 @@ impl Pipe {
             expired_leases: Vec::new(),
             connect_count: 0,
             seen_revision: 0,
+            awaited_read: None,
+            lent_result: Vec::new(),
+            spare_buffers: Vec::new(),
         }
     }
 
@@ -118,7 +132,7 @@ impl Pipe {
         self.wait_while(|pipe| pipe.is_window_full() || pipe.is_full())?;
         self.ensure_session()?; // The session may have expired during the wait.
         let id = self.next_write_id;
-        let request_id = self.start(RequestKind::Write, id, encoded, Retry::Yes)?;
+        let request_id = self.start(RequestKind::Write, 0, id, encoded, Retry::Yes)?;
         self.next_write_id = id + 1;
         Ok(request_id)
     }
@@ -247,7 +261,7 @@ impl Pipe {
 
     fn reopen_watch(&mut self, watch: WatchId) -> Result<(), Error> {
         let Some(query) = self.watches.reopen(watch.0) else { return Ok(()) };
-        let request_id = self.start(RequestKind::Watch, watch.0, &query.encode(), Retry::Yes)?;
+        let request_id = self.start(RequestKind::Watch, 0, watch.0, &query.encode(), Retry::Yes)?;
         if let Some(pending) = self.pending_requests.get_mut(&request_id.0) {
             pending.is_abandoned = true;
         }
@@ -330,20 +344,21 @@ impl Pipe {
 
     fn start_sessionless(&mut self, kind: RequestKind, body: &[u8], retry: Retry) -> Result<RequestId, Error> {
         self.last_sessionless_id += 1;
-        self.start(kind, self.last_sessionless_id, body, retry)
+        self.start(kind, 0, self.last_sessionless_id, body, retry)
     }
 
-    fn start(&mut self, kind: RequestKind, id: u64, body: &[u8], retry: Retry) -> Result<RequestId, Error> {
+    fn start(&mut self, kind: RequestKind, flags: u16, id: u64, body: &[u8], retry: Retry) -> Result<RequestId, Error> {
         let body_max = self.conn.as_ref().map_or(wire::BODY_MAX as usize, |conn| conn.body_max);
         if body.len() > body_max {
             return Err(Error::TooLong { length: body.len(), max: body_max });
         }
         self.wait_while(Pipe::is_full)?;
         self.ensure_connected(self.deadline())?;
-        let mut frame = Vec::with_capacity(HEADER_BYTES + body.len());
-        wire::put_frame(&mut frame, kind as u8, id, body);
+        let mut frame = self.spare_buffers.pop().unwrap_or_default();
+        frame.reserve(HEADER_BYTES + body.len());
+        wire::put_flagged_frame(&mut frame, kind as u8, flags, id, body);
         let result = self.conn.as_mut().map_or(Ok(()), |conn| conn.write_frame(&frame));
-        self.pending_requests.insert(id, PendingRequest { frame, retry, is_abandoned: false });
+        self.pending_requests.insert(id, PendingRequest { frame, flags, retry, is_abandoned: false });
         if result.is_err() {
             self.disconnect();
         }
@@ -397,9 +412,17 @@ impl Pipe {
         while let Some(conn) = &mut self.conn
             && let Some((header, body)) = conn.next_frame()?
         {
+            count += 1;
+            if header.kind == ResponseKind::Found as u8 {
+                self.seen_revision = self.seen_revision.max(Found::peek_revision(body).unwrap_or(0));
+                if self.awaited_read == Some(header.request_id) {
+                    // `finish_ref` lends this frame from the receive buffer, so it must remain the last one.
+                    self.complete(header.request_id, Ok(Vec::new()));
+                    break;
+                }
+            }
             let body = body.to_vec();
             self.on_frame(&header, body);
-            count += 1;
         }
         Ok(count)
     }
@@ -413,8 +436,10 @@ impl Pipe {
                     self.seen_revision = self.seen_revision.max(reply.revision);
                 }
                 self.watches.on_opened(header.request_id, &body);
-                self.complete(header.request_id, Ok(body));
+                self.complete(header.request_id, self.convert_reply(header.request_id, body));
             }
+            Some(ResponseKind::Found) if body.is_empty() => self.complete(header.request_id, Err(MALFORMED_REPLY)),
+            Some(ResponseKind::Found) => self.complete(header.request_id, Ok(body)),
             Some(ResponseKind::Error) if decode_error() == Error::Door(ErrorCode::ServerBehind) => {
                 self.retry_with_quorum(header.request_id)
             }
@@ -463,6 +488,7 @@ impl Pipe {
             let result = if is_expired && is_session_write { Err(Error::SessionExpired) } else { result };
             self.completed_results.insert(id, result);
         }
+        self.recycle(pending.frame);
     }
 
     /// Disconnects if the server has sent nothing for a full timeout. Such a server is hung or partitioned, even if the
@@ -557,7 +583,7 @@ mod tests {
         let mut pipe = Pipe::new(Config::new(["127.0.0.1:1"]));
         for id in [1, 2] {
             pipe.pending_requests
-                .insert(id, PendingRequest { frame: Vec::new(), retry: Retry::Yes, is_abandoned: false });
+                .insert(id, PendingRequest { frame: Vec::new(), flags: 0, retry: Retry::Yes, is_abandoned: false });
         }
         pipe.complete(1, Err(Error::SessionExpired));
         pipe.disconnect();

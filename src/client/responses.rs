@@ -1,25 +1,12 @@
 //! Parses replies into owned values.
 
+use quorate_protocol::found::ArchivedFound;
+pub use quorate_protocol::found::Kv;
 use quorate_protocol::ops::reply_flag as flags;
 use quorate_protocol::ops::{Op, RECORD_HEADER_BYTES, RangeResult, Record, Step, Txn};
 use quorate_protocol::reply::{Reply, Status};
 
 use super::error::Error;
-
-/// A key and its value at some revision.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Kv {
-    pub key: Vec<u8>,
-    pub value: Vec<u8>,
-    /// The revision of the last put.
-    pub modified: u64,
-    /// The revision at which the key was created.
-    pub created: u64,
-    /// The number of puts since the key was created.
-    pub version: u64,
-    /// The id of the attached lease, or 0 if there is none.
-    pub lease: u64,
-}
 
 /// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,17 +75,16 @@ pub struct Totals {
     pub leases: u64,
 }
 
-const MALFORMED_REPLY: Error = Error::Protocol("the response has an unexpected type");
+pub(crate) const MALFORMED_REPLY: Error = Error::Protocol("the response has an unexpected type");
 
-impl From<Record<'_>> for Kv {
-    fn from(record: Record<'_>) -> Kv {
-        Kv {
-            key: record.key.to_vec(),
-            value: record.value.to_vec(),
-            modified: record.mod_revision,
-            created: record.create_revision,
-            version: record.version,
-            lease: record.lease,
+impl From<&ArchivedFound> for Ranged {
+    fn from(found: &ArchivedFound) -> Ranged {
+        Ranged {
+            revision: found.revision.to_native(),
+            count: found.count.to_native(),
+            kvs: found.kvs.iter().map(|kv| kv.as_record().into()).collect(),
+            more: found.more,
+            next: (!found.next.is_empty()).then(|| found.next.to_vec()),
         }
     }
 }

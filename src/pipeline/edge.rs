@@ -26,6 +26,7 @@ use quorate_doors::{
     Consistency, Doors, INTERNAL_SLOT, NAMES, Outcome, QueryBatch, ReadItem, ReadResult, RequestLimits, Requester,
 };
 use quorate_observe::{Latency, SharedHistogram};
+use quorate_realms::kv::ops::FoundRef;
 use quorate_state::RealmId;
 use reads::ReadQueue;
 
@@ -453,7 +454,13 @@ impl Edge {
         {
             order.forwarded_count -= 1;
         }
-        let reply_bytes = if let ReadResult::Reply(reply) = response { reply.len() } else { 0 };
+        let (reply_bytes, found) = match response {
+            ReadResult::Reply(reply) if requester.wants_found => (reply.len(), FoundRef::from_reply(reply)),
+            ReadResult::Reply(reply) => (reply.len(), None),
+            ReadResult::Found(found, _) => (found.archive_len(), None),
+            _ => (0, None),
+        };
+        let response = found.as_ref().map_or(response, |found| ReadResult::Found(found, None));
         self.connections.end_read(conn, tag, bytes_before - self.connections.pending.size_bytes(), reply_bytes);
         if matches!(response, ReadResult::Unconfirmed) {
             self.connections.log_timeout(conn, "no majority of the members has confirmed the read");

@@ -161,7 +161,8 @@ fn write_vec_header(out: &mut [u8], offset: usize, target: usize, count: usize) 
     write_at(out, offset + 4, &(count as u32).to_le_bytes());
 }
 
-fn write_at(out: &mut [u8], offset: usize, bytes: &[u8]) {
+#[inline]
+pub(crate) fn write_at(out: &mut [u8], offset: usize, bytes: &[u8]) {
     out[offset..offset + bytes.len()].copy_from_slice(bytes);
 }
 

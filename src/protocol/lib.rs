@@ -1,10 +1,11 @@
 //! The native protocol of quorate, shared by the server and the client. It has no I/O.
 //!
-//! [`wire`] defines the frames, [`ops`] the key operations in their bodies, and [`reply`] the header of each result. Begin with
-//! [`ops::Op`].
+//! [`wire`] defines the frames, [`ops`] the key operations in their bodies, and [`reply`] the header of each result. [`found`] has
+//! the result of a range read as an archive. Begin with [`ops::Op`].
 
 mod checks;
 pub mod fast_path;
+pub mod found;
 pub mod ops;
 mod records;
 pub mod reply;

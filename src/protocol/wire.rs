@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | `Hello` | `Hello` | `Welcome` |
 //! | `Write` | `ops::Write`, an archive | `Reply`: one reply for each operation |
-//! | `Read`, `ReadLocal` | `ops::Query`, an archive | `Reply` |
+//! | `Read`, `ReadLocal` | `ops::Query`, an archive | `Reply`, or `Found` (see `ARCHIVED`) |
 //! | `OpenSession` | `OpenSession` | `Reply` with the session's id |
 //! | `CloseSession` | session u64 | `Reply` |
 //! | `Watch` | `ops::HistoryQuery`, an archive; revision 0: from now on | `Reply` without a body, then `Event`s |
@@ -26,6 +26,10 @@ pub const HEADER_BYTES: usize = 16;
 
 /// The offset of the `kind` byte in a frame header.
 pub const KIND_OFFSET: usize = 5;
+
+/// The flag with which a range read asks for a `Found` response. A failed read still gets a `Reply`. Other requests and servers up
+/// to 0.3 ignore the flag.
+pub const ARCHIVED: u16 = 1;
 
 /// The protocol version.
 pub const VERSION: u8 = 1;
@@ -81,6 +85,8 @@ pub enum ResponseKind {
     Pong = 69,
     /// A lease that was renewed through this connection has ended or is being expired. Body: lease u64.
     LeaseExpired = 70,
+    /// The result of a range read, as an archive of `found::Found`.
+    Found = 71,
 }
 
 /// The lowest `ErrorCode`. Lower codes are values of `reply::Status`, which come from the realm.
@@ -182,7 +188,7 @@ impl RequestKind {
 impl ResponseKind {
     pub fn from_byte(byte: u8) -> Option<ResponseKind> {
         use ResponseKind::*;
-        const ALL: [ResponseKind; 7] = [Welcome, Reply, Error, Event, WatchEnded, Pong, LeaseExpired];
+        const ALL: [ResponseKind; 8] = [Welcome, Reply, Error, Event, WatchEnded, Pong, LeaseExpired, Found];
         ALL.get(usize::from(byte).checked_sub(64)?).copied()
     }
 }
@@ -279,7 +285,13 @@ pub fn take_frame<'a>(input: &mut &'a [u8], max: u32) -> Result<ParseResult<'a>,
 
 /// Appends a frame.
 pub fn put_frame(out: &mut Vec<u8>, kind: u8, request_id: u64, body: &[u8]) {
-    out.extend_from_slice(&Header { length: body.len() as u32, kind, flags: 0, request_id }.encode());
+    put_flagged_frame(out, kind, 0, request_id, body);
+}
+
+/// Appends a frame with flags, such as `ARCHIVED`.
+#[inline]
+pub fn put_flagged_frame(out: &mut Vec<u8>, kind: u8, flags: u16, request_id: u64, body: &[u8]) {
+    out.extend_from_slice(&Header { length: body.len() as u32, kind, flags, request_id }.encode());
     out.extend_from_slice(body);
 }
 
@@ -323,7 +335,7 @@ mod tests {
         assert_eq!((0..=255).filter_map(RequestKind::from_byte).count(), 10);
         let response_kinds: Vec<u8> =
             (0..=255).filter(|b| ResponseKind::from_byte(*b).is_some_and(|s| s as u8 == *b)).collect();
-        assert_eq!(response_kinds, [64, 65, 66, 67, 68, 69, 70]);
+        assert_eq!(response_kinds, [64, 65, 66, 67, 68, 69, 70, 71]);
         let error_code_count = (0..2000).filter(|c| ErrorCode::from_code(*c).is_some_and(|f| f as u16 == *c)).count();
         assert_eq!(error_code_count, 10);
     }

@@ -11,7 +11,7 @@ use crate::{Machine, QueryBudget};
 
 pub struct CurrentView {
     /// `None` while the source of a move is the primary.
-    keys: Option<CurrentKeys>,
+    pub keys: Option<CurrentKeys>,
     nodes: CurrentNodes,
 }
 

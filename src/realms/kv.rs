@@ -33,6 +33,7 @@ mod write;
 
 /// The commands and queries of this realm. Some belong to the native protocol, and the rest are internal to the servers.
 pub mod ops {
+    pub use quorate_protocol::found::{Found, FoundRef};
     pub use quorate_protocol::ops::*;
 
     pub use super::auth::{AuthOp, AuthSnapshot, INTERNAL_USER, Permission};

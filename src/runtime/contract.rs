@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use quorate_base::ports::{CloseReason, DiskEvent, Endpoints, File, Listener, NetEvent, Turn};
-use quorate_base::{Block, ConnId, Index, Nanos, Rng};
+use quorate_base::{Block, ConnId, Index, Nanos, Rng, SendBuffer};
 use quorate_observe::LoopCounters;
 use quorate_pipeline::channel::{Rx, Tx, channel_with_waker};
 use quorate_pipeline::stage_group::{Ports, StageGroup};
@@ -109,7 +109,11 @@ impl TestStage {
         let spare_buffer = state.spare_buffer.take().unwrap_or_default();
         assert!(spare_buffer.is_empty(), "the returned buffer is not empty");
         state.is_sending = true;
-        ports.send(conn, std::mem::replace(&mut state.received, spare_buffer));
+        // Large input is echoed as a mix of copied and shared slices.
+        let (page, mut buffer) =
+            (Arc::<[u8]>::from(std::mem::take(&mut state.received)), SendBuffer::from(spare_buffer));
+        page.chunks(16_500).flat_map(|chunk| chunk.chunks(16_400)).for_each(|bytes| buffer.append(bytes, Some(&page)));
+        ports.send_vectored(conn, buffer);
     }
 
     fn run_next_op<P: Ports>(&mut self, ports: &mut P) {

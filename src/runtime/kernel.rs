@@ -67,6 +67,10 @@ pub enum Request {
         len: usize,
         is_small: bool,
     },
+    /// Like a `Send` that is not small, from several slices. It may send only a part of them.
+    SendVectored {
+        message: *const libc::msghdr,
+    },
     Connect {
         address: *const RawAddr,
     },

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use quorate_base::ports::{CloseReason, Datagrams, Disk, DiskEvent, File, Listener, Net, NetEvent, Turn};
-use quorate_base::{ANYBODY, Block, ConnId, Nanos, checksum};
+use quorate_base::{ANYBODY, Block, ConnId, Nanos, SendBuffer, checksum};
 use quorate_doors::{Budget, Charge};
 use quorate_observe::{Audit, AuditEvent, LoopCounters, Throttle};
 use quorate_pipeline::stage_group::{Ports, StageGroup};
@@ -481,11 +481,17 @@ impl TlsConn {
 
 impl<P: Ports> Net for TlsPorts<'_, P> {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
+        self.send_vectored(conn, buffer.into());
+    }
+
+    fn send_vectored(&mut self, conn: ConnId, buffer: SendBuffer) {
         let tls_conn = self.tls.as_deref_mut().and_then(|tls| find_conn(&mut tls.connections, conn));
-        let Some(tls_conn) = tls_conn else { return self.ports.send(conn, buffer) };
+        let Some(tls_conn) = tls_conn else { return self.ports.send_vectored(conn, buffer) };
         assert!(tls_conn.pending_buffer.is_none(), "a send is already in flight");
-        tls_conn.session.writer().write_all(&buffer).expect("the session has no buffer limit");
-        tls_conn.pending_buffer = Some(buffer);
+        for slice in buffer.slices_after(0) {
+            tls_conn.session.writer().write_all(slice).expect("the session has no buffer limit");
+        }
+        tls_conn.pending_buffer = Some(buffer.owned);
         tls_conn.flush(self.ports);
     }
 

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use quorate_protocol::found::Found;
 use quorate_protocol::ops::{
     Compare, CompareOp, Node, Op as KvOp, Put, Query, Range, RangeResult, Record, Step, Target, Txn, Write, reply_flag,
 };
@@ -142,6 +143,9 @@ impl Driver for NativeDriver {
         let start = out.len();
         out.extend_from_slice(&template.frame);
         let frame = &mut out[start..];
+        if matches!(op.kind, OpKind::Read | OpKind::VerifyRead) {
+            frame[6..8].copy_from_slice(&wire::ARCHIVED.to_le_bytes());
+        }
         frame[8..16].copy_from_slice(&u64::from(tag).to_le_bytes());
         for (index, &offset) in template.key_offsets.iter().enumerate() {
             self.key_buffer.clear();
@@ -206,6 +210,13 @@ impl NativeDriver {
                 let record = first_record(reply.body);
                 completion.revision = record.map_or(0, |record| record.mod_revision);
                 completion.stamp = record.map_or(0, |record| stamp_of(record.value));
+            }
+        } else if header.kind == ResponseKind::Found as u8 {
+            let found = Found::open(body).ok_or_else(|| DecodeError("malformed archive".into()))?;
+            completion.revision = found.revision.to_native();
+            if self.spec.records_history {
+                completion.revision = found.kvs.first().map_or(0, |kv| kv.modified.to_native());
+                completion.stamp = found.kvs.first().map_or(0, |kv| stamp_of(&kv.value));
             }
         } else if header.kind == ResponseKind::Error as u8 {
             let code = body.first_chunk().map_or(0, |code| u16::from_le_bytes(*code));

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use quorate_base::Nanos;
+use quorate_base::{Nanos, SendBuffer};
 
 use crate::ReadWindow;
 
@@ -15,7 +15,7 @@ pub const CHUNK_BYTES: usize = 64 << 10;
 #[derive(Debug)]
 pub struct Link {
     /// The last chunk, to which responses are appended. It owns memory only while it holds output.
-    out: Vec<u8>,
+    out: SendBuffer,
     /// The chunks that precede `out`. Most connections never need more than one chunk.
     queue: Option<Box<ChunkQueue>>,
     /// If set, the connection is closed for this reason after its output is sent.
@@ -35,7 +35,7 @@ pub struct Link {
 
 #[derive(Debug, Default)]
 struct ChunkQueue {
-    chunks: VecDeque<Vec<u8>>,
+    chunks: VecDeque<SendBuffer>,
     size_bytes: usize,
     capacity_bytes: usize,
 }
@@ -43,7 +43,7 @@ struct ChunkQueue {
 impl Default for Link {
     fn default() -> Link {
         Link {
-            out: Vec::new(),
+            out: SendBuffer::default(),
             queue: None,
             close_reason: None,
             alarm: Nanos::MAX,
@@ -58,6 +58,7 @@ impl Default for Link {
 
 impl Link {
     /// The number of output bytes that are still buffered.
+    #[inline]
     pub fn unsent_bytes(&self) -> usize {
         self.out.len() + self.queue.as_ref().map_or(0, |queue| queue.size_bytes)
     }
@@ -68,7 +69,7 @@ impl Link {
     }
 
     /// The buffer for the next response. `new_buffer` supplies an empty buffer if one is needed.
-    pub fn out(&mut self, new_buffer: impl FnOnce() -> Vec<u8>) -> &mut Vec<u8> {
+    pub fn out(&mut self, new_buffer: impl FnOnce() -> Vec<u8>) -> &mut SendBuffer {
         if self.out.len() >= CHUNK_BYTES {
             let queue = self.queue.get_or_insert_default();
             queue.size_bytes += self.out.len();
@@ -76,13 +77,13 @@ impl Link {
             queue.chunks.push_back(std::mem::take(&mut self.out));
         }
         if self.out.capacity() == 0 {
-            self.out = new_buffer();
+            self.out.owned = new_buffer();
         }
         &mut self.out
     }
 
     /// Takes the oldest chunk for sending.
-    pub fn next_chunk(&mut self) -> Option<Vec<u8>> {
+    pub fn next_chunk(&mut self) -> Option<SendBuffer> {
         let Some(queue) = &mut self.queue else {
             return (!self.out.is_empty()).then(|| std::mem::take(&mut self.out));
         };
@@ -98,7 +99,7 @@ impl Link {
     /// Discards the unsent output and returns a buffer for reuse.
     pub fn discard_output(&mut self) -> Vec<u8> {
         self.queue = None;
-        std::mem::take(&mut self.out)
+        std::mem::take(&mut self.out).owned
     }
 
     pub fn owns_buffer(&self) -> bool {
@@ -115,7 +116,7 @@ mod tests {
         let (mut link, mut expected) = (Link::default(), Vec::new());
         for n in 0..1000 {
             let reply = vec![n as u8; n];
-            link.out(Vec::new).extend_from_slice(&reply);
+            link.out(Vec::new).append(&reply, None);
             expected.extend(reply);
             assert_eq!(link.unsent_bytes(), expected.len());
         }
@@ -123,7 +124,7 @@ mod tests {
         while let Some(chunk) = link.next_chunk() {
             let size_max = CHUNK_BYTES + 1000;
             assert!((1..size_max).contains(&chunk.len()) && chunk.capacity() <= 2 * size_max);
-            sent_bytes.extend(chunk);
+            sent_bytes.extend(chunk.owned);
         }
         assert!(sent_bytes == expected && link.unsent_bytes() == 0 && !link.owns_buffer());
     }

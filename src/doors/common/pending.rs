@@ -128,11 +128,13 @@ pub struct Requester {
     pub consistency: Consistency,
     /// Whether the edge has forwarded the read to the apply stage.
     pub is_forwarded: bool,
+    /// Whether the read comes from `Cx::read_range`.
+    pub wants_found: bool,
 }
 
 impl Requester {
     fn new(conn: ConnId, token: u64, started_at: Nanos, consistency: Consistency) -> Requester {
-        Requester { conn, token, started_at, consistency, is_forwarded: false }
+        Requester { conn, token, started_at, consistency, is_forwarded: false, wants_found: false }
     }
 }
 

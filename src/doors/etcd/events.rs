@@ -147,7 +147,9 @@ impl Session {
             ReadResult::Reply(reply) => self.on_query_reply(door, cx, stream, reply),
             ReadResult::KvView(view) => self.on_view(cx, stream, view),
             ReadResult::MemberChange(outcome) => self.on_member_change_result(door, cx, stream, outcome),
-            ReadResult::Unconfirmed | ReadResult::CatalogView(_) | ReadResult::TreeView(..) => Err(TIMED_OUT),
+            ReadResult::Unconfirmed | ReadResult::Found(..) | ReadResult::CatalogView(_) | ReadResult::TreeView(..) => {
+                Err(TIMED_OUT)
+            }
         };
         if let Err(rejection) = result {
             self.fail(door, cx, stream, &rejection);

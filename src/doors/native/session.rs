@@ -133,8 +133,8 @@ impl Session {
         match kind {
             RequestKind::Hello => self.on_hello(door, cx, request_id, body),
             RequestKind::Write => self.on_write(cx, request_id, body),
-            RequestKind::Read => self.on_read(cx, Consistency::Linearizable, request_id, body),
-            RequestKind::ReadLocal => self.on_read(cx, Consistency::Local, request_id, body),
+            RequestKind::Read => self.on_read(cx, Consistency::Linearizable, header, body),
+            RequestKind::ReadLocal => self.on_read(cx, Consistency::Local, header, body),
             RequestKind::OpenSession => self.on_open(door, cx, request_id, body),
             RequestKind::CloseSession => self.on_close(door, cx, request_id, body),
             RequestKind::Watch => self.on_watch(door, cx, request_id, body),
@@ -188,7 +188,7 @@ impl Session {
         &mut self,
         cx: &mut Cx<'_>,
         consistency: Consistency,
-        request_id: u64,
+        &Header { request_id, flags, .. }: &Header,
         body: &[u8],
     ) -> Result<(), Rejection> {
         let query = ops::Query::open(body).ok_or(ErrorCode::Malformed)?;
@@ -197,7 +197,10 @@ impl Session {
         }
         let needs_revision_check = consistency == Consistency::Local && self.min_revision > 0;
         let token = if needs_revision_check { request_id | CHECK_REVISION_BIT } else { request_id };
-        cx.read(RealmId::Kv, consistency, token, |query| query.extend_from_slice(body));
+        match query {
+            ops::ArchivedQuery::Range(_) if flags & wire::ARCHIVED != 0 => cx.read_range(consistency, token, body),
+            _ => cx.read(RealmId::Kv, consistency, token, |query| query.extend_from_slice(body)),
+        }
         Ok(())
     }
 
@@ -269,16 +272,23 @@ impl Session {
         if let Some(index) = self.pending_list_ids.iter().position(|id| *id == request_id) {
             self.pending_list_ids.swap_remove(index);
         }
-        let Some(bytes) = reply else { return send_error(cx, request_id, &ErrorCode::Unconfirmed.into()) };
         if token & CHECK_REVISION_BIT != 0
-            && let Some(Reply { revision, .. }) = Reply::decode(&mut &bytes[..])
+            && let Some(revision) = revision_of(result)
         {
             if revision < self.min_revision {
                 return send_error(cx, request_id, &ErrorCode::ServerBehind.into());
             }
             self.min_revision = 0; // A node's revision never decreases, so later reads need no check.
         }
-        wire::put_frame(cx.out(), ResponseKind::Reply as u8, request_id, bytes);
+        match result {
+            ReadResult::Reply(bytes) => wire::put_frame(cx.out(), ResponseKind::Reply as u8, request_id, bytes),
+            ReadResult::Found(found, page) => {
+                let (out, length) = (cx.send_buffer(), found.archive_len() as u32);
+                out.append(&Header { length, kind: ResponseKind::Found as u8, flags: 0, request_id }.encode(), None);
+                found.write_archive(|bytes| out.append(bytes, page));
+            }
+            _ => return send_error(cx, request_id, &ErrorCode::Unconfirmed.into()),
+        }
         door.watches.resume(self, cx);
     }
 
@@ -291,6 +301,15 @@ impl Session {
         }
         door.watches.resume(self, cx);
         self.set_alarm(cx);
+    }
+}
+
+/// The revision of the state that a read has seen.
+fn revision_of(result: ReadResult<'_>) -> Option<u64> {
+    match result {
+        ReadResult::Reply(mut bytes) => Some(Reply::decode(&mut bytes)?.revision),
+        ReadResult::Found(found, _) => Some(found.revision),
+        _ => None,
     }
 }
 

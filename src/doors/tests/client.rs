@@ -303,3 +303,36 @@ fn async_calls_time_out_and_do_not_delay_each_other() {
     server.shutdown();
     assert!(block_on(client.get(b"k")).is_err());
 }
+
+#[test]
+fn borrowed_reads_do_not_allocate() {
+    let server = Server::start(1);
+    let mut client = Client::connect(server.config()).unwrap();
+    client.local_reads(true);
+    for value in [vec![1; 100], vec![2; 64 << 10]] {
+        client.put(b"k", &value).unwrap();
+        let mut read = || assert!(client.get_ref(b"k").unwrap().unwrap().value == value);
+        (0..10).for_each(|_| read());
+        // The receive buffer may still grow, depending on how the kernel splits the responses.
+        assert!(allocation_counter::measure(|| (0..500).for_each(|_| read())).count_total <= 2);
+    }
+    assert!(client.get_ref(b"absent").unwrap().is_none());
+    assert_eq!(client.get_ref(b"").unwrap_err(), Error::Rejected(Status::KeyLength));
+}
+
+#[test]
+fn borrowed_reads_finish_in_any_order_and_survive_disconnects() {
+    let (server, mut rng) = (Server::start(2), Rng::new(2));
+    let mut client = Client::connect(server.config()).unwrap();
+    let value = |key: u8| vec![key; 1 << key];
+    (0..18).for_each(|key| _ = client.put(&[key], &value(key)).unwrap());
+    server.controls.disconnects_per_mille.store(200, Ordering::Relaxed);
+    for round in 0..30 {
+        let pipe = client.pipe();
+        let mut reads = Vec::from_iter((0..18).rev().map(|key| (key, pipe.start_get(&[key], round % 2 == 0).unwrap())));
+        reads.rotate_left(rng.below(18) as usize);
+        for (key, request_id) in reads {
+            assert!(pipe.finish_ref(request_id).unwrap().kvs[0].value == value(key));
+        }
+    }
+}

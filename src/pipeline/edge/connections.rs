@@ -405,7 +405,7 @@ impl Connections {
             if self.next_stall_check_at == Nanos::MAX {
                 self.next_stall_check_at = self.now.plus(self.limits.stall_timeout);
             }
-            net.send(conn, buffer);
+            net.send_vectored(conn, buffer);
         }
         if connection.link.unsent_bytes() == 0 && connection.link.owns_buffer() {
             self.pending.recycle_buffer(connection.link.discard_output());

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use quorate_base::ports::{CloseReason, Datagrams, Listener, Net, NetEvent, Turn};
-use quorate_base::{BootCount, ConnId, Index, Nanos, NodeId, Origin};
+use quorate_base::{BootCount, ConnId, Index, Nanos, NodeId, Origin, SendBuffer};
 use quorate_doors::native::wire::{self, Hello, ParseResult, RequestKind};
 use quorate_doors::{Doors, RequestLimits, native};
 use quorate_realms::kv::ops::{Op, Put};
@@ -18,6 +18,8 @@ use crate::message::{EdgeIn, EdgeOut, Outcomes, Proposals, Reads};
 pub struct FakeNet {
     /// Sends that have not yet completed with a `Sent` event, keyed by slot.
     pub in_flight: BTreeMap<u32, Vec<u8>>,
+    /// The last output that has referred to a page.
+    pub last_vectored_send: SendBuffer,
     pub send_count: usize,
     pub paused: BTreeMap<u32, bool>,
     pub closed: Vec<u32>,
@@ -28,6 +30,19 @@ impl Net for FakeNet {
         assert!(!buffer.is_empty());
         self.send_count += 1;
         assert!(self.in_flight.insert(conn.slot, buffer).is_none(), "two sends at once");
+    }
+
+    fn send_vectored(&mut self, conn: ConnId, buffer: SendBuffer) {
+        if buffer.is_contiguous() {
+            return self.send(conn, buffer.owned);
+        }
+        // Act like a socket that accepts only a part of each send.
+        let mut bytes = Vec::new();
+        while let Some(slice) = buffer.slices_after(bytes.len()).next() {
+            bytes.extend(slice.iter().take(777));
+        }
+        self.last_vectored_send = buffer;
+        self.send(conn, bytes);
     }
 
     fn pause(&mut self, conn: ConnId, paused: bool) {

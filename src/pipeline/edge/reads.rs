@@ -176,6 +176,13 @@ impl Edge {
     }
 
     fn execute_read(&mut self, view: &CurrentView, item: &ReadItem, query: &[u8]) -> Route {
+        if self.connections.pending.requester(item.tag).wants_found
+            && let Some((found, page)) = view.keys.as_ref().and_then(|keys| keys.get(item.user, query))
+        {
+            self.connections.work += work::RECORD_COST;
+            self.complete_read(item.tag, ReadResult::Found(&found, Some(page)));
+            return Route::View;
+        }
         let mut budget = QueryBudget { visits: work::RECORDS_PER_TURN, resume: None };
         let mut buffer = take(&mut self.reads.reply);
         let reply = view.read(item.realm, item.user, query, &mut budget, &mut buffer);
@@ -227,3 +234,6 @@ impl Edge {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -271,7 +271,7 @@ fn idle_connections_own_no_buffers() {
     harness.complete_sends();
     assert_eq!(harness.edge.connections.allocated_buffer_count(), 0);
     let size = size_of::<Option<connections::Connection>>();
-    assert!(size <= 392, "a connection takes {size} bytes");
+    assert!(size <= 440, "a connection takes {size} bytes");
 }
 
 /// Listing and disconnecting must work with more connections than one turn can scan.
@@ -317,6 +317,9 @@ fn operators_see_the_most_expensive_clients() {
 /// Sends one client `count` read responses of `bytes` bytes each, in a single message.
 fn send_read_responses(harness: &mut Harness, slot: u32, count: usize, bytes: usize) {
     (0..count as u64).for_each(|n| harness.receive(slot, &frame(RequestKind::ReadLocal, n, &get(b"k"))));
+    harness.turn();
+    // No view opens in this test, so the reads go to the apply stage after a short wait.
+    harness.now = harness.now.plus(Nanos::from_millis(1));
     harness.turn();
     let reads = harness.apply.try_recv().unwrap();
     respond(harness, &reads, bytes);

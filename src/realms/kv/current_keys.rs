@@ -5,9 +5,9 @@ use std::sync::Arc;
 use quorate_protocol::fast_path;
 
 use super::auth::Auth;
-use super::ops::{self, ArchivedQuery, ArchivedRange, Query};
+use super::ops::{self, ArchivedQuery, ArchivedRange, FoundRef, Query};
 use super::read::RangeBuilder;
-use super::store::{KEYS, Store};
+use super::store::{KEYS, Store, Version, split_record};
 use super::{Kv, QUERY_BASE_VISITS, VISITS_PER_TURN, prefetch_keys};
 use crate::QueryBudget;
 
@@ -40,6 +40,15 @@ impl CurrentKeys {
     fn permitted_range<'a>(&self, user: u32, query: &'a [u8]) -> Option<&'a ArchivedRange> {
         let can_read = |range| self.auth.permissions(user).is_ok_and(|permissions| permissions.can_read(range));
         current_range(query).filter(|range| !self.auth.is_enabled() || can_read(range))
+    }
+
+    /// Serves a plain read of one key without copying it. Also returns the page that holds the value. Returns `None` for all other
+    /// queries.
+    pub fn get<'a>(&'a self, user: u32, query: &'a [u8]) -> Option<(FoundRef<'a>, &'a Arc<[u8]>)> {
+        let key = &self.permitted_range(user, query).filter(|range| range.is_get())?.key;
+        let (record, page) = self.store.tables[KEYS].get_resident(key)?;
+        let version = record.map(|record| split_record(record).1).filter(Version::is_live);
+        Some((FoundRef::single(self.store.revision, version.map(|version| version.record(key))), page))
     }
 
     pub(crate) fn read(&self, user: u32, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> bool {

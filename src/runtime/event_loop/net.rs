@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 
 use quorate_base::ports::{CloseReason, Datagrams, Listener, Net, NetEvent};
-use quorate_base::{ConnId, Nanos};
+use quorate_base::{ConnId, Nanos, SendBuffer};
 use quorate_pipeline::stage_group::StageGroup;
 
 use crate::balancer::NewClient;
@@ -20,11 +20,15 @@ const SMALL_SEND_BYTES_MAX: usize = 16 << 10;
 
 impl Net for EventLoop {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
+        self.send_vectored(conn, buffer.into());
+    }
+
+    fn send_vectored(&mut self, conn: ConnId, buffer: SendBuffer) {
         let Some(slot) = self.sockets.find(conn) else { return };
         let socket = self.sockets.get_mut(slot);
         assert!(!socket.is_sending, "a send is already in flight");
         if buffer.is_empty() {
-            self.local_events.push_back(LocalEvent::Sent(conn, buffer));
+            self.local_events.push_back(LocalEvent::Sent(conn, buffer.owned));
             return;
         }
         let is_small = buffer.len() <= SMALL_SEND_BYTES_MAX;
@@ -321,9 +325,14 @@ impl EventLoop {
     fn start_send(&mut self, slot: u32, is_small: bool) {
         let socket = self.sockets.get_mut(slot);
         socket.pending_ops += 1;
-        let unsent_bytes = &socket.send_buffer[socket.sent_bytes..];
-        let request = Request::Send { buf: unsent_bytes.as_ptr(), len: unsent_bytes.len(), is_small };
-        // SAFETY: `send_buffer` is neither changed nor dropped before the completion: `is_sending` guards it.
+        let request = if socket.send_buffer.is_contiguous() {
+            let unsent_bytes = &socket.send_buffer.owned[socket.sent_bytes..];
+            Request::Send { buf: unsent_bytes.as_ptr(), len: unsent_bytes.len(), is_small }
+        } else {
+            let unsent_slices = socket.send_buffer.slices_after(socket.sent_bytes);
+            Request::SendVectored { message: socket.message.get_or_insert_default().fill(unsent_slices) }
+        };
+        // SAFETY: `send_buffer` and `message` are neither changed nor dropped before the completion: `is_sending` guards them.
         unsafe { self.kernel.enqueue(socket.fd(), slot, request) };
     }
 
@@ -344,7 +353,7 @@ impl EventLoop {
         socket.is_sending = false;
         match socket.phase {
             Phase::Open => {
-                let mut buffer = std::mem::take(&mut socket.send_buffer);
+                let mut buffer = std::mem::take(&mut socket.send_buffer).owned;
                 buffer.clear();
                 let conn = self.sockets.conn_id(slot);
                 stage_group.on_net(now, NetEvent::Sent { conn, buffer }, self);

@@ -6,8 +6,8 @@
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
-use quorate_base::ConnId;
 use quorate_base::ports::CloseReason;
+use quorate_base::{ConnId, SendBuffer};
 
 use crate::balancer::Reservation;
 use crate::client_table::{ClientTable, EVICTED_MAX};
@@ -64,10 +64,39 @@ pub struct Socket {
     pub is_half_closed: bool,
     pub is_sending: bool,
     /// The buffer being sent. Its first `sent_bytes` bytes have been written.
-    pub send_buffer: Vec<u8>,
+    pub send_buffer: SendBuffer,
     pub sent_bytes: usize,
+    /// The arguments of the last vectored send. They are on the heap, because sockets move when their table grows.
+    pub message: Option<Box<Message>>,
     /// The address to which the socket is connecting. It is stored here because the kernel reads it through a pointer.
     pub address: Option<Box<RawAddr>>,
+}
+
+/// The arguments of `sendmsg`.
+pub struct Message {
+    header: libc::msghdr,
+    /// Further slices must wait for the next call.
+    slices: [libc::iovec; 16],
+}
+
+impl Default for Message {
+    fn default() -> Message {
+        // SAFETY: all fields are integers or raw pointers, for which zero is valid.
+        unsafe { std::mem::zeroed() }
+    }
+}
+
+impl Message {
+    /// Returns a header that refers to `slices`. It is valid until this message or the slices move or change.
+    pub fn fill<'a>(&mut self, slices: impl Iterator<Item = &'a [u8]>) -> *const libc::msghdr {
+        self.header.msg_iovlen = 0;
+        for (entry, slice) in self.slices.iter_mut().zip(slices) {
+            *entry = libc::iovec { iov_base: slice.as_ptr().cast_mut().cast(), iov_len: slice.len() };
+            self.header.msg_iovlen += 1;
+        }
+        self.header.msg_iov = self.slices.as_mut_ptr();
+        &raw const self.header
+    }
 }
 
 /// The maximum size of a command that a shell pipes into a connection, such as `ruok` and a line end.

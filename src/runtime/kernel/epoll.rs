@@ -33,10 +33,34 @@ struct SocketState {
     interest: EventFlags,
 }
 
+#[derive(Clone, Copy)]
+enum SendSource {
+    Slice { buf: *const u8, len: usize },
+    Message(*const libc::msghdr),
+}
+
+impl SendSource {
+    /// Sends as many bytes as the socket accepts now. The event loop resumes a partial send.
+    ///
+    /// # Safety
+    /// The descriptor and the memory must be valid.
+    unsafe fn send(self, fd: RawFd) -> Result<usize, Errno> {
+        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+        match self {
+            // SAFETY: the caller keeps both valid.
+            SendSource::Slice { buf, len } => unsafe { send(borrow_fd(fd), slice::from_raw_parts(buf, len), flags) },
+            SendSource::Message(message) => {
+                // SAFETY: the caller keeps both valid.
+                let result = unsafe { libc::sendmsg(fd, message, flags.bits() as i32) };
+                usize::try_from(result)
+                    .map_err(|_| Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO))
+            }
+        }
+    }
+}
+
 struct PendingSend {
-    buf: *const u8,
-    len: usize,
-    sent_bytes: usize,
+    source: SendSource,
     is_small: bool,
     /// Whether the send waits for space in the socket's buffer.
     is_blocked: bool,
@@ -147,18 +171,21 @@ impl Epoll {
         }
     }
 
+    fn queue_send(&mut self, fd: RawFd, slot: u32, source: SendSource, is_small: bool) {
+        let socket = self.socket(slot);
+        socket.fd = fd;
+        socket.pending_send = Some(PendingSend { source, is_small, is_blocked: false });
+        self.queued_sends.push(slot);
+    }
+
     fn try_send(&mut self, slot: u32) {
         let socket = self.socket(slot);
         let Some(pending_send) = &mut socket.pending_send else { return };
         let was_blocked = pending_send.is_blocked;
         let result = loop {
-            let PendingSend { buf, len, sent_bytes, .. } = *pending_send;
-            // SAFETY: the descriptor and the buffer stay valid until the send completes.
-            let (fd, rest) =
-                unsafe { (borrow_fd(socket.fd), slice::from_raw_parts(buf.add(sent_bytes), len - sent_bytes)) };
-            match send(fd, rest, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
-                Ok(sent_bytes) if sent_bytes == rest.len() => break pending_send.len as i32,
-                Ok(sent_bytes) => pending_send.sent_bytes += sent_bytes,
+            // SAFETY: the descriptor and the memory stay valid until the send completes.
+            match unsafe { pending_send.source.send(socket.fd) } {
+                Ok(sent_bytes) => break sent_bytes as i32,
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => {
                     pending_send.is_blocked = true;
@@ -167,7 +194,8 @@ impl Epoll {
                 Err(error) => break -error.raw_os_error(),
             }
         };
-        let is_immediate = pending_send.is_small && result > 0 && !was_blocked;
+        let is_complete = matches!(pending_send.source, SendSource::Slice { len, .. } if len as i32 == result);
+        let is_immediate = pending_send.is_small && is_complete && !was_blocked;
         socket.pending_send = None;
         let had_urgent_completions = self.has_urgent_completions;
         self.complete(RequestKind::Send, slot, result);
@@ -286,12 +314,8 @@ impl Kernel for Epoll {
                 socket.is_receiving = true;
                 self.update_interest(slot);
             }
-            Request::Send { buf, len, is_small } => {
-                let socket = self.socket(slot);
-                socket.fd = fd;
-                socket.pending_send = Some(PendingSend { buf, len, sent_bytes: 0, is_small, is_blocked: false });
-                self.queued_sends.push(slot);
-            }
+            Request::Send { buf, len, is_small } => self.queue_send(fd, slot, SendSource::Slice { buf, len }, is_small),
+            Request::SendVectored { message } => self.queue_send(fd, slot, SendSource::Message(message), false),
             Request::Connect { address } => {
                 // SAFETY: the caller keeps the descriptor open and `address` valid.
                 let result = unsafe { socket::start_connect(borrow_fd(fd), &*address) };

@@ -142,6 +142,9 @@ impl Kernel for Ring {
                 self.small_send_count += usize::from(is_small);
                 (RequestKind::Send, opcode::Send::new(fd, buf, len as u32).flags(SEND_FLAGS).build())
             }
+            Request::SendVectored { message } => {
+                (RequestKind::Send, opcode::SendMsg::new(fd, message).flags(SEND_FLAGS as u32).build())
+            }
             Request::Connect { address } => {
                 // SAFETY: the caller keeps `address` valid.
                 let address = unsafe { &*address };

@@ -10,8 +10,8 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use quorate_base::Nanos;
 use quorate_doors::native::wire::{self, ErrorCode, Header, Hello, ParseResult, RequestKind, ResponseKind};
 use quorate_realms::core::OpenSession;
-use quorate_realms::kv::ops::{self, Query, Write};
-use quorate_realms::reply::{Reply, Status};
+use quorate_realms::kv::ops::{self, Query, Write, reply_flag};
+use quorate_realms::reply::{self, Reply, Status};
 use watch::Watch;
 
 use super::native_workload::{NativeAction, NativeGenerator};
@@ -78,7 +78,8 @@ impl NativeClient {
         if self.pending_requests.is_empty() {
             self.conn.waiting_since = now;
         }
-        wire::put_frame(&mut self.output, kind as u8, request_id, body);
+        let flags = if request_id.is_multiple_of(2) { wire::ARCHIVED } else { 0 };
+        wire::put_flagged_frame(&mut self.output, kind as u8, flags, request_id, body);
         self.pending_requests.insert(request_id, pending);
     }
 
@@ -178,6 +179,10 @@ impl NativeClient {
                 self.leases.retain(|id| *id != lease);
             }
             ResponseKind::Error => self.on_error(request_id, u16::from_le_bytes([body[0], body[1]]))?,
+            ResponseKind::Found => {
+                let header = Header { kind: ResponseKind::Reply as u8, ..*header };
+                return self.on_frame(now, &header, &archive_to_reply(body).context("an invalid archive")?, shared);
+            }
             ResponseKind::Reply => {
                 shared.stats.native_replies += 1;
                 let pending = self.pending_requests.remove(&request_id).context("a reply without a request")?;
@@ -285,6 +290,19 @@ impl NativeClient {
             }
         }
     }
+}
+
+/// Converts the archive of a range read to the reply that the oracle checks.
+fn archive_to_reply(archive: &[u8]) -> Option<Vec<u8>> {
+    let (found, mut out) = (ops::Found::open(archive)?, Vec::new());
+    let start = reply::begin(&mut out);
+    out.extend(found.count.to_native().to_le_bytes());
+    out.extend([found.kvs.len(), found.next.len()].map(|len| (len as u32).to_le_bytes()).as_flattened());
+    found.kvs.iter().for_each(|kv| kv.as_record().write(true, &mut out));
+    out.extend_from_slice(&found.next);
+    let flags = u16::from(found.more) * reply_flag::MORE + u16::from(!found.next.is_empty()) * reply_flag::PARTIAL;
+    reply::finish(&mut out, start, Status::Ok, flags, found.revision.to_native());
+    Some(out)
 }
 
 impl ProtocolClient for NativeClient {

@@ -1,7 +1,7 @@
 //! The interface between a session and its edge.
 
 use quorate_base::ports::{Datagrams, Endpoints, Listener};
-use quorate_base::{ConnId, Index, MemberChange, Nanos};
+use quorate_base::{ConnId, Index, MemberChange, Nanos, SendBuffer};
 use quorate_state::RealmId;
 
 use super::{INTERNAL_SLOT, PendingRequests, Requester, WriteHeader};
@@ -80,6 +80,13 @@ impl<'a> Cx<'a> {
         self.link.read_window.on_read(self.pending.read(realm, requester, self.user, 0, query));
     }
 
+    /// Like `read`, for an encoded `Query::Range`. If it succeeds, the result is `ReadResult::Found`.
+    pub fn read_range(&mut self, consistency: Consistency, token: u64, query: &[u8]) {
+        let requester = Requester { wants_found: true, ..Requester::new(self.conn, token, self.now, consistency) };
+        let size_bytes = self.pending.read(RealmId::Kv, requester, self.user, 0, |out| out.extend_from_slice(query));
+        self.link.read_window.on_read(size_bytes);
+    }
+
     /// Issues a local read that runs between the write with sequence number `write_sequence` and the edge's next write. If
     /// `write_sequence` is 0, the read runs on the current state. The read never observes a write that this edge issues later.
     pub fn read_after(&mut self, realm: RealmId, write_sequence: u64, token: u64, query: impl FnOnce(&mut Vec<u8>)) {
@@ -107,13 +114,18 @@ impl<'a> Cx<'a> {
 
     /// The buffer to which responses are appended.
     pub fn out(&mut self) -> &mut Vec<u8> {
+        &mut self.send_buffer().owned
+    }
+
+    /// Like `out`, for a response that may refer to a page.
+    pub fn send_buffer(&mut self) -> &mut SendBuffer {
         self.link.out(|| self.pending.take_buffer())
     }
 
     /// Returns the results of `out` and `cluster_view` together, so that both can be borrowed at once.
     pub fn out_and_cluster_view(&mut self) -> (&mut Vec<u8>, &ClusterView) {
         let PendingRequests { buffer_pool, cluster_view, .. } = &mut *self.pending;
-        (self.link.out(|| buffer_pool.pop().unwrap_or_default()), cluster_view)
+        (&mut self.link.out(|| buffer_pool.pop().unwrap_or_default()).owned, cluster_view)
     }
 
     /// The number of buffered output bytes that have not been passed to the network.

@@ -159,6 +159,7 @@ impl ScriptRunner {
         match kind {
             Some(ResponseKind::Welcome) => "welcome".into(),
             Some(ResponseKind::Pong) => "pong".into(),
+            Some(ResponseKind::Found) => unreachable!("transcripts do not ask for archives"),
             Some(ResponseKind::Error) => format!("error {}: {}", status_code(), String::from_utf8_lossy(&body[2..])),
             Some(ResponseKind::LeaseExpired) => format!("lease {} is gone", wire::decode_u64(body).unwrap()),
             Some(ResponseKind::WatchEnded) => {
