@@ -18,7 +18,6 @@ use quorate_protocol::wire::{
 use super::config::Config;
 use super::connection::Connection;
 use super::error::Error;
-use super::responses::MALFORMED_REPLY;
 use super::watch::{Changes, WatchId, Watches};
 
 /// Identifies a started request until its result has been collected.
@@ -49,9 +48,9 @@ pub struct Pipe {
     /// The highest revision seen in any response. It is sent in the handshake, so that a lagging server does not return older
     /// state than this client has already seen.
     seen_revision: u64,
-    /// The id of the read that `finish_ref` waits for.
+    /// The id of the read that `finish_ref` waits for. It is cleared when the result is left in the receive buffer.
     awaited_read: Option<u64>,
-    /// The last result of `finish_ref`. It is empty if that result is in the receive buffer.
+    /// The last result of `finish_ref`, unless that result is in the receive buffer.
     lent_result: Vec<u8>,
     /// Empty buffers for small requests.
     spare_buffers: Vec<Vec<u8>>,
@@ -415,7 +414,7 @@ impl Pipe {
             count += 1;
             if header.kind == ResponseKind::Found as u8 {
                 self.seen_revision = self.seen_revision.max(Found::peek_revision(body).unwrap_or(0));
-                if self.awaited_read == Some(header.request_id) {
+                if self.awaited_read.take_if(|id| *id == header.request_id).is_some() {
                     // `finish_ref` lends this frame from the receive buffer, so it must remain the last one.
                     self.complete(header.request_id, Ok(Vec::new()));
                     break;
@@ -438,7 +437,6 @@ impl Pipe {
                 self.watches.on_opened(header.request_id, &body);
                 self.complete(header.request_id, self.convert_reply(header.request_id, body));
             }
-            Some(ResponseKind::Found) if body.is_empty() => self.complete(header.request_id, Err(MALFORMED_REPLY)),
             Some(ResponseKind::Found) => self.complete(header.request_id, Ok(body)),
             Some(ResponseKind::Error) if decode_error() == Error::Door(ErrorCode::ServerBehind) => {
                 self.retry_with_quorum(header.request_id)

@@ -479,17 +479,15 @@ impl Edge {
     /// before any later write.
     fn send_messages(&mut self) {
         let pending = &mut self.connections.pending;
-        // Stop at the first full channel, because sending the remaining requests would break the order described above.
         // `is_backpressured` stays set unless everything was sent.
         self.is_backpressured = true;
-        if !self.reads.forwarded.items.is_empty() {
-            if self.channels.to_apply.free_slots() == 0 {
-                return;
-            }
+        if !self.reads.forwarded.items.is_empty() && self.channels.to_apply.free_slots() > 0 {
             let Reads { items, queries, wants_views, .. } = &mut self.reads.forwarded;
             self.channels.to_apply.send(take_reads(items, queries, self.edge_id, std::mem::take(wants_views)));
+            self.reads.has_unsent_local_read = false;
         }
-        if pending.command_count > 0 {
+        // The apply stage takes no reads while it loads a checkpoint. That must not hold back the keep-alives.
+        if pending.command_count > 0 && !self.reads.has_unsent_local_read {
             if self.channels.to_order.free_slots() == 0 {
                 return;
             }
@@ -512,7 +510,7 @@ impl Edge {
             let reads = take_reads(items, bytes, self.edge_id, true);
             self.channels.to_order.send(EdgeIn::Reads { reads, keep_alives: std::mem::take(&mut pending.keep_alives) });
         }
-        self.is_backpressured = false;
+        self.is_backpressured = !self.reads.forwarded.items.is_empty();
     }
 }
 

@@ -39,10 +39,10 @@ impl Pipe {
     pub fn finish_ref(&mut self, request_id: RequestId) -> Result<&ArchivedFound, Error> {
         self.awaited_read = Some(request_id.0);
         let result = self.finish(request_id);
-        self.awaited_read = None;
+        let is_in_buffer = self.awaited_read.take().is_none();
         self.lent_result = result?;
         let archive = match &self.conn {
-            Some(conn) if self.lent_result.is_empty() => conn.last_body(),
+            Some(conn) if is_in_buffer => conn.last_body(),
             _ => &self.lent_result,
         };
         Found::open(archive).ok_or(MALFORMED_REPLY)

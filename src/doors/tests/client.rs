@@ -317,6 +317,9 @@ fn borrowed_reads_do_not_allocate() {
         assert!(allocation_counter::measure(|| (0..500).for_each(|_| read())).count_total <= 2);
     }
     assert!(client.get_ref(b"absent").unwrap().is_none());
+    let ping_id = client.pipe().start_ping().unwrap();
+    client.get_ref(b"k").unwrap();
+    assert!(client.pipe().finish_ref(ping_id).is_err(), "a ping has returned the result of a read");
     assert_eq!(client.get_ref(b"").unwrap_err(), Error::Rejected(Status::KeyLength));
 }
 

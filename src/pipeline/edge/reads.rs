@@ -20,6 +20,8 @@ use crate::message::Reads;
 
 /// A read that cannot use a view for this long goes to the apply stage.
 const WAIT_MAX: Nanos = Nanos(200_000);
+/// If a turn has no time left for a read of this age, the apply stage takes it over.
+const BACKLOG_AGE_MAX: Nanos = Nanos(5_000_000);
 /// Each turn visits and copies all waiting reads. If they exceed one of these limits, they all go to the apply stage.
 const WAITING_READS_MAX: usize = 4096;
 const WAITING_BYTES_MAX: usize = 512 << 10;
@@ -35,6 +37,8 @@ pub(super) struct ReadQueue {
     waiting: Reads,
     /// The next message to the apply stage.
     pub forwarded: Reads,
+    /// Whether `forwarded` has a local read, which no write may overtake.
+    pub has_unsent_local_read: bool,
     /// The connections whose `ReadOrder::route` has changed in this turn.
     blocked_connections: Vec<ConnId>,
     /// Buffers that are reused in each turn.
@@ -162,7 +166,8 @@ impl Edge {
         match view.filter(|_| is_next && item.read_index <= self.reads.view.index) {
             Some(_) if self.connections.work >= work_limit => {
                 item.wait_deadline = Nanos(0);
-                Route::Wait
+                let age = self.connections.now.since(self.connections.pending.requester(item.tag).started_at);
+                if age < BACKLOG_AGE_MAX { Route::Wait } else { Route::Apply }
             }
             Some(view) => self.execute_read(view, item, query),
             None if !CurrentView::supports(item.realm, query) => Route::Apply,
@@ -227,6 +232,7 @@ impl Edge {
                 order.forwarded_count += 1;
                 self.connections.pending.requester(item.tag).is_forwarded = true;
             }
+            self.reads.has_unsent_local_read |= !item.is_linearizable;
             self.reads.forwarded.push(item, query);
         }
         for conn in self.reads.blocked_connections.drain(..) {

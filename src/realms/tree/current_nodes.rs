@@ -31,14 +31,23 @@ impl CurrentNodes {
     }
 
     pub fn read(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> bool {
-        if !CurrentNodes::supports(query) || self.may_need_disk(query) {
+        if !CurrentNodes::supports(query) || self.may_need_disk(query) || self.lists_many_children(query) {
             return false;
         }
         let mut query_budget = QueryBudget { visits: VISITS_MAX, resume: None };
+        let work_start = self.0.store.work.read();
         let progress = self.0.execute_query(query, &mut query_budget, out);
-        // A query that has reached the limit may have exceeded it by far, for example with a large ACL.
-        budget.spend(if query_budget.visits == 0 { budget.visits } else { VISITS_MAX - query_budget.visits }, 0);
+        budget.spend(VISITS_MAX - query_budget.visits, 0);
+        if query_budget.visits == 0 {
+            // A large ACL or value may have cost far more than the limit.
+            budget.spend(self.0.store.work.visits_since(work_start), out.len());
+        }
         progress == Progress::Done
+    }
+
+    fn lists_many_children(&self, query: &[u8]) -> bool {
+        let parent = || self.0.store.node(first_path(Tree::query_record(query)?)?);
+        Tree::query_opcode(query).is_some_and(is_listing) && parent().is_some_and(|node| node.children() as usize >= VISITS_MAX)
     }
 
     fn may_need_disk(&self, query: &[u8]) -> bool {

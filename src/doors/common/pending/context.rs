@@ -87,8 +87,8 @@ impl<'a> Cx<'a> {
         self.link.read_window.on_read(size_bytes);
     }
 
-    /// Issues a local read that runs between the write with sequence number `write_sequence` and the edge's next write. If
-    /// `write_sequence` is 0, the read runs on the current state. The read never observes a write that this edge issues later.
+    /// Issues a local read that runs between the write with sequence number `write_sequence` and the connection's next write.
+    /// If `write_sequence` is 0, the read runs on the current state.
     pub fn read_after(&mut self, realm: RealmId, write_sequence: u64, token: u64, query: impl FnOnce(&mut Vec<u8>)) {
         let requester = Requester::new(self.conn, token, self.now, Consistency::Local);
         self.link.read_window.on_read(self.pending.read(realm, requester, self.user, write_sequence, query));

@@ -137,6 +137,25 @@ fn a_linearizable_read_needs_a_view_of_its_index() {
 }
 
 #[test]
+fn a_stalled_apply_stage_does_not_hold_back_keep_alives_or_writes() {
+    let mut harness = Harness::with_clients(1);
+    // Each keep-alive includes a linearizable read for the apply stage, whose channel has four slots.
+    for request_id in 0..10 {
+        harness.receive(0, &frame(RequestKind::KeepAlive, request_id, &[1; 8]));
+        harness.turn();
+        let Some(EdgeIn::Reads { reads, .. }) = harness.order.try_recv() else { panic!("no keep-alive") };
+        harness.from_order.send(EdgeOut::ReadAt { index: Index(1), reads });
+    }
+    harness.send_put(0, 10, b"v");
+    harness.turn();
+    assert!(harness.take_proposals().is_some());
+    harness.receive(0, &get_frame(RequestKind::ReadLocal));
+    harness.send_put(0, 11, b"v");
+    harness.turn();
+    assert!(harness.take_proposals().is_none(), "a write has overtaken a local read");
+}
+
+#[test]
 fn a_view_has_the_current_permissions() {
     let (mut node, root) = (Node::new(b"secret"), || b"root".to_vec());
     node.apply(ops::AUTH, &AuthOp::UserAdd { name: root(), hash: Vec::new() }.encode());
