@@ -30,4 +30,4 @@ pub use ids::{
 pub use members::{MEMBERS_MAX, Member, Membership, Plan, Role, STEPS_MAX, Step, host_of};
 pub use permissions::{ANYBODY, Permission, Permissions};
 pub use rng::Rng;
-pub use send_buffer::SendBuffer;
+pub use send_buffer::{SendBuffer, SharedBytes};

@@ -1,7 +1,10 @@
 //! Output for a socket that refers to large values instead of copying them.
 
 use std::ops::Range;
-use std::sync::Arc;
+
+/// Reference-counted bytes, such as a page of a table. There are no weak references, so a writer needs no atomic instruction to
+/// see that it is the only owner.
+pub type SharedBytes = triomphe::Arc<[u8]>;
 
 /// Smaller values are cheaper to copy than to send from their own memory.
 const SHARED_BYTES_MIN: usize = 16 << 10;
@@ -18,7 +21,7 @@ pub struct SendBuffer {
 struct SharedSlice {
     /// The number of owned bytes that precede the slice.
     position: usize,
-    page: Arc<[u8]>,
+    page: SharedBytes,
     range: Range<usize>,
 }
 
@@ -54,10 +57,10 @@ impl SendBuffer {
 
     /// Appends `bytes`. If they are large and lie within `page`, the buffer only refers to them.
     #[inline]
-    pub fn append(&mut self, bytes: &[u8], page: Option<&Arc<[u8]>>) {
+    pub fn append(&mut self, bytes: &[u8], page: Option<&SharedBytes>) {
         match page.filter(|page| bytes.len() >= SHARED_BYTES_MIN && page.as_ptr_range().contains(&bytes.as_ptr())) {
             Some(page) => {
-                let start = bytes.as_ptr().addr() - page.as_ptr().addr();
+                let start = bytes.as_ptr().addr() - page.as_ptr_range().start.addr();
                 let range = start..start + bytes.len();
                 self.shared.push(SharedSlice { position: self.owned.len(), page: page.clone(), range });
             }

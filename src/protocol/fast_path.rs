@@ -17,6 +17,7 @@ const VEC_HEADER_BYTES: usize = 8;
 const TAG_BYTES: usize = 1;
 
 /// Returns the key of a write's first operation, if that operation is a put.
+#[inline]
 pub fn put_key(write: &[u8]) -> Option<&[u8]> {
     let (op_offset, _) = read_vec_header(write, write.len().checked_sub(VEC_HEADER_BYTES)?)?;
     let is_put = write.get(op_offset..op_offset + size_of::<ArchivedOp>())?[0] == 0;
@@ -24,6 +25,7 @@ pub fn put_key(write: &[u8]) -> Option<&[u8]> {
 }
 
 /// Returns the start key of a query, if the query is a range.
+#[inline]
 pub fn range_key(query: &[u8]) -> Option<&[u8]> {
     let root = query.len().checked_sub(size_of::<ArchivedQuery>())?;
     read_bytes(query, root + TAG_BYTES + offset_of!(ArchivedRange, key)).filter(|_| query[root] == 0)
@@ -79,11 +81,13 @@ fn adjacent_vec_end(archive: &[u8], offset: usize, start: usize) -> Option<usize
         .and_then(|(data_start, length)| data_start.checked_add(length))
 }
 
+#[inline]
 fn read_bytes(archive: &[u8], offset: usize) -> Option<&[u8]> {
     let (start, length) = read_vec_header(archive, offset)?;
     archive.get(start..start.checked_add(length)?)
 }
 
+#[inline]
 fn read_vec_header(archive: &[u8], offset: usize) -> Option<(usize, usize)> {
     let header = archive.get(offset..)?.first_chunk::<VEC_HEADER_BYTES>()?;
     let relative_offset = i32::from_le_bytes([header[0], header[1], header[2], header[3]]);

@@ -155,6 +155,7 @@ pub struct PutRef<'a> {
 }
 
 impl ArchivedPut {
+    #[inline]
     pub fn as_put_ref(&self) -> PutRef<'_> {
         let (lease, flags) = (self.lease.to_native(), self.flags.to_native());
         PutRef { key: &self.key, value: &self.value, lease, flags }

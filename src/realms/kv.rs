@@ -108,9 +108,10 @@ pub struct Kv {
     is_freeing_history: bool,
     /// The number of lease ids generated so far.
     lease_id_counter: u64,
-    execution: Option<execution::Execution>,
+    /// The unfinished command. It is boxed, because each command moves it out of the realm and back.
+    execution: Option<Box<execution::Execution>>,
     /// The last finished execution, kept so that the next command can reuse its buffers.
-    spare_execution: execution::Execution,
+    spare_execution: Option<Box<execution::Execution>>,
     plan_state: plan::PlanState,
     /// The latest known cluster time, from which the remaining time of leases is computed.
     latest_time: Nanos,
@@ -176,7 +177,7 @@ impl Kv {
             is_freeing_history: false,
             lease_id_counter: 0,
             execution: None,
-            spare_execution: execution::Execution::default(),
+            spare_execution: None,
             plan_state: plan::PlanState::default(),
             latest_time: Nanos(0),
             applied_at: Nanos(0),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use quorate_base::checksum::hash128;
 use quorate_base::{Index, Nanos};
 use quorate_state::snapshot::{HISTORY_TABLE, LoadedPart, Part, SnapshotEncoder};
-use quorate_state::table::PREFETCH_KEYS_MAX;
+use quorate_state::table::{PREFETCH_KEYS_MAX, prefetch_lines};
 use quorate_state::{Command, Envelope, RealmId};
 
 use super::catalog::{self, Catalog};
@@ -249,6 +249,8 @@ impl Machine {
         let mut rest = body;
         let mut kind = None;
         while count < PREFETCH_KEYS_MAX {
+            // A batch leaves the CPU cache while it waits for its commit. Fetch the commands of the next call in advance.
+            prefetch_lines(rest.as_ptr().wrapping_add(3 << 10), 3);
             let mut lookahead = rest;
             let Some(command) = Command::decode(&mut lookahead) else { break };
             let command_kind = (command.envelope.realm, command.envelope.kind);

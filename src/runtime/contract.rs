@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use quorate_base::ports::{CloseReason, DiskEvent, Endpoints, File, Listener, NetEvent, Turn};
-use quorate_base::{Block, ConnId, Index, Nanos, Rng, SendBuffer};
+use quorate_base::{Block, ConnId, Index, Nanos, Rng, SendBuffer, SharedBytes};
 use quorate_observe::LoopCounters;
 use quorate_pipeline::channel::{Rx, Tx, channel_with_waker};
 use quorate_pipeline::stage_group::{Ports, StageGroup};
@@ -111,7 +111,7 @@ impl TestStage {
         state.is_sending = true;
         // Large input is echoed as a mix of copied and shared slices.
         let (page, mut buffer) =
-            (Arc::<[u8]>::from(std::mem::take(&mut state.received)), SendBuffer::from(spare_buffer));
+            (SharedBytes::from(std::mem::take(&mut state.received)), SendBuffer::from(spare_buffer));
         page.chunks(16_500).flat_map(|chunk| chunk.chunks(16_400)).for_each(|bytes| buffer.append(bytes, Some(&page)));
         ports.send_vectored(conn, buffer);
     }

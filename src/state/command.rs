@@ -131,12 +131,14 @@ impl Envelope {
     }
 
     /// The size of an envelope that starts with `flags`.
+    #[inline]
     const fn size(flags: u32) -> usize {
         let field_flags = flags & (FLAG_PRINCIPAL | FLAG_SESSION | FLAG_REQUEST);
         if flags & FLAG_SHORT == 0 { ENVELOPE_BYTES } else { 24 + 8 * field_flags.count_ones() as usize }
     }
 
     /// Decodes the envelope at the start of `input`. Also returns the start and end offsets of the payload.
+    #[inline]
     fn decode(input: &[u8]) -> Option<(Envelope, usize, usize)> {
         let header = input.first_chunk::<8>()?;
         let flags = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
@@ -189,6 +191,7 @@ impl<'a> Command<'a> {
 
     /// Decodes a command and advances `input` past it. Returns `None` if `input` is empty or malformed. Malformed input is not
     /// consumed.
+    #[inline]
     pub fn decode(input: &mut &'a [u8]) -> Option<Command<'a>> {
         let (envelope, start, end) = Envelope::decode(input)?;
         let (command, rest) = input.split_at_checked(end.checked_next_multiple_of(16)?)?;

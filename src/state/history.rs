@@ -13,10 +13,10 @@ mod links;
 mod tests;
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use links::Links;
 use quorate_base::checksum::{hash64, hash128_seeded};
+use triomphe::Arc;
 
 use crate::table::{OutOfOrder, prefetch_lines};
 use crate::varint;
@@ -220,8 +220,7 @@ impl History {
             lifecycle_entries.push(block.ends.len() as u32);
         }
         let old_len = block.bytes.len();
-        // Prefetch the memory that later entries will be written to. A new block is not in the CPU cache, and the next atomic
-        // instruction would stall until all writes that missed the cache have completed.
+        // Prefetch the memory that later entries will be written to. A new block is not in the CPU cache.
         prefetch_lines(block.bytes.as_ptr().wrapping_add(old_len + 1024), 3);
         varint::encode(distance, &mut block.bytes);
         parts.iter().for_each(|part| block.bytes.extend_from_slice(part));
@@ -289,7 +288,7 @@ impl History {
                 self.superseded_bytes += block.bytes.capacity() as u64;
             }
             // Keep the block's memory for reuse if it has the usual size and no frozen view shares it.
-            self.spare_block = Arc::into_inner(block).filter(|block| block.bytes.capacity() <= 2 * BLOCK_CAPACITY);
+            self.spare_block = Arc::try_unwrap(block).ok().filter(|block| block.bytes.capacity() <= 2 * BLOCK_CAPACITY);
             self.links.truncate_front(self.first());
         }
     }

@@ -27,7 +27,6 @@ mod prefetch;
 mod tests;
 
 use std::ops::Bound;
-use std::sync::Arc;
 
 pub use changes::DirtyStats;
 pub(crate) use changes::{FIRST_GENERATION, KeyList};
@@ -46,8 +45,10 @@ use page::{PageView, Put};
 use page_pool::PagePool;
 pub(crate) use paging::SavedLeaf;
 use prefetch::PathCache;
-pub(crate) use prefetch::{prefetch_line, prefetch_lines};
+pub(crate) use prefetch::prefetch_line;
+pub use prefetch::prefetch_lines;
 use quorate_base::checksum::{hash64, hash128_seeded};
+use triomphe::Arc;
 
 /// The longest key, in bytes. `TableKey` enforces it.
 pub const KEY_MAX: usize = 32 * 1024;
@@ -265,7 +266,7 @@ impl Table {
                     .collect()
             }
             Node::Inner(inner) => {
-                let new_siblings = inner.put(path, &mut put);
+                let new_siblings = Inner::put(inner, path, &mut put);
                 new_siblings.into_iter().map(|(separator, inner)| (separator, Node::Inner(inner))).collect()
             }
         };
@@ -298,7 +299,7 @@ impl Table {
                 page::remove(self.pool.mark_dirty(leaf, index == 0), index, &mut self.pool);
             }
             Node::Inner(inner) => {
-                inner.remove(key, &mut self.pool);
+                Inner::remove(inner, key, &mut self.pool);
                 self.collapse_root();
             }
         }

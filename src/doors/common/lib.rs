@@ -47,7 +47,7 @@ pub use link::Link;
 pub use pending::{Consumed, Cx, PendingRequests, ReadItem, RequestLimits, WriteHeader};
 pub use pending::{INTERNAL_SLOT, QueryBatch, Requester};
 use quorate_base::ports::{Datagrams, Listener};
-use quorate_base::{ChangeOutcome, ConnId, Identity, Index, Nanos};
+use quorate_base::{ChangeOutcome, ConnId, Identity, Index, Nanos, SharedBytes};
 use quorate_realms::kv::ReadView;
 use quorate_realms::kv::ops::FoundRef;
 use quorate_realms::reply::Reply;
@@ -94,7 +94,7 @@ impl<'a> Outcome<'a> {
 pub enum ReadResult<'a> {
     Reply(&'a [u8]),
     /// The result of a successful `Cx::read_range`, with the page that holds its value if it was not copied.
-    Found(&'a FoundRef<'a>, Option<&'a Arc<[u8]>>),
+    Found(&'a FoundRef<'a>, Option<&'a SharedBytes>),
     /// A view of all keys, which the door can read over several turns. See `ops::READ_VIEW`.
     KvView(&'a Arc<ReadView>),
     /// A view of the tree, together with a query that takes more than one turn. The door runs the query on the view.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_base::SharedBytes;
 use quorate_protocol::fast_path;
 
 use super::auth::Auth;
@@ -44,7 +45,7 @@ impl CurrentKeys {
 
     /// Serves a plain read of one key without copying it. Also returns the page that holds the value. Returns `None` for all other
     /// queries.
-    pub fn get<'a>(&'a self, user: u32, query: &'a [u8]) -> Option<(FoundRef<'a>, &'a Arc<[u8]>)> {
+    pub fn get<'a>(&'a self, user: u32, query: &'a [u8]) -> Option<(FoundRef<'a>, &'a SharedBytes)> {
         let key = &self.permitted_range(user, query).filter(|range| range.is_get())?.key;
         let (record, page) = self.store.tables[KEYS].get_resident(key)?;
         let version = record.map(|record| split_record(record).1).filter(Version::is_live);

@@ -38,20 +38,24 @@ impl Execution {
         (&self.plan[self.plan_index..], self.scan.as_ref().and_then(|scan| scan.next_key.as_deref()))
     }
 
-    /// Returns a fresh execution for the operation at `op_index`. It reuses the buffers of this one.
-    pub fn reset(self, op_index: usize, start_revision: u64) -> Execution {
-        let Execution { mut lease_checks, mut plan, mut open_replies, .. } = self;
-        lease_checks.clear();
-        plan.clear();
-        open_replies.clear();
-        let mut next_execution =
-            Execution { op_index, lease_checks, plan, open_replies, start_revision, ..Execution::default() };
+    /// Prepares the execution of the operation at `op_index`, and keeps the buffers.
+    pub fn reset(&mut self, op_index: usize, start_revision: u64) {
+        self.op_index = op_index;
+        self.lease_checks.clear();
+        self.plan.clear();
+        self.plan_index = 0;
+        self.open_replies.clear();
+        self.scan = None;
+        self.sub_revision = 0;
+        self.group_offset = None;
+        self.has_omitted_events = false;
+        self.watch_detail = None;
+        self.start_revision = start_revision;
         // The limits on reads apply to the whole command.
-        if op_index > 0 {
-            next_execution.scanned_records = self.scanned_records;
-            next_execution.dropped_bytes = self.dropped_bytes;
+        if op_index == 0 {
+            self.scanned_records = 0;
+            self.dropped_bytes = 0;
         }
-        next_execution
     }
 }
 

@@ -124,7 +124,7 @@ impl Kv {
             let ((revision, sub_revision), record) = (change.revision, change.record);
             if sub_revision == 0 {
                 self.commit(&mut execution, effects);
-                execution = execution.reset(0, self.store.revision);
+                execution.reset(0, self.store.revision);
             }
             let is_consistent = if change.is_deletion {
                 self.delete_key(record.key, false, &mut execution, effects);
@@ -148,7 +148,7 @@ impl Kv {
         } else if let Some(start) = execution.group_offset {
             effects.changes.truncate(start);
         }
-        self.spare_execution = execution;
+        self.spare_execution = Some(execution);
         effects.work = (4 * changes.len() + self.take_copy_cost()) * work::RECORD_COST;
         self.free_history(2 * changes.len(), 1);
         Ok(())

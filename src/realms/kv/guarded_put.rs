@@ -102,7 +102,7 @@ impl Kv {
             Ok(Progress::Done) => {}
             Err(status) => self.reject_command(command, status, effects),
         }
-        self.spare_execution = execution;
+        self.spare_execution = Some(execution);
         effects.work = visits_to_work(VISITS_PER_TURN - visits + self.take_copy_cost());
         self.free_history(2, 1);
         Progress::Done

@@ -110,7 +110,7 @@ impl Kv {
             reply::finish(reply, start, status, 0, self.store.revision);
         }
         effects.work = execution.op_index * work::RECORD_COST + visits_to_work(VISITS_PER_TURN - visits);
-        self.spare_execution = execution;
+        self.spare_execution = Some(execution);
         Progress::Done
     }
 

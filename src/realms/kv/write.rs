@@ -56,19 +56,21 @@ impl Kv {
                 }
             }
             let (next_op_index, start_revision) = (execution.op_index + 1, execution.start_revision);
-            execution = execution.reset(next_op_index, start_revision);
+            execution.reset(next_op_index, start_revision);
             visits = visits.saturating_sub(4 + self.take_copy_cost());
         }
         effects.work = visits_to_work(VISITS_PER_TURN - visits);
-        self.spare_execution = execution;
+        self.spare_execution = Some(execution);
         // Each write also frees some compacted history.
         self.free_history(2 * write.ops.len(), 1);
         Progress::Done
     }
 
     /// Starts an execution that uses the buffers of `spare_execution`. The caller must store it back there when it ends.
-    pub(super) fn begin_execution(&mut self) -> Execution {
-        std::mem::take(&mut self.spare_execution).reset(0, self.store.revision)
+    pub(super) fn begin_execution(&mut self) -> Box<Execution> {
+        let mut execution = self.spare_execution.take().unwrap_or_default();
+        execution.reset(0, self.store.revision);
+        execution
     }
 
     /// Deletes an expired lease and its keys.
@@ -78,7 +80,7 @@ impl Kv {
             None if self.lease_ttl(lease).is_some() => {
                 self.store.activity.leases_expired += 1;
                 let plan = vec![PlanItem::Revoke { lease }];
-                Execution { plan, start_revision: self.store.revision, ..Execution::default() }
+                Box::new(Execution { plan, start_revision: self.store.revision, ..Execution::default() })
             }
             None => {
                 reply::write_status(&mut effects.reply, Status::LeaseNotFound, self.store.revision);

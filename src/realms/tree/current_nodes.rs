@@ -47,7 +47,8 @@ impl CurrentNodes {
 
     fn lists_many_children(&self, query: &[u8]) -> bool {
         let parent = || self.0.store.node(first_path(Tree::query_record(query)?)?);
-        Tree::query_opcode(query).is_some_and(is_listing) && parent().is_some_and(|node| node.children() as usize >= VISITS_MAX)
+        Tree::query_opcode(query).is_some_and(is_listing)
+            && parent().is_some_and(|node| node.children() as usize >= VISITS_MAX)
     }
 
     fn may_need_disk(&self, query: &[u8]) -> bool {

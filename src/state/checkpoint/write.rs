@@ -12,9 +12,9 @@ mod plan;
 
 use std::collections::VecDeque;
 use std::ops::Bound;
-use std::sync::Arc;
 
 use quorate_base::Block;
+use triomphe::Arc;
 
 use super::checkpoint_index::{CheckpointIndex, CleanerPass, ExtentUsage};
 use super::index::{CHUNK_BYTES, Entry, RecordEncoder};

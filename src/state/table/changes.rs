@@ -175,7 +175,7 @@ impl Table {
         let (leaves, upper_bound) = self.dirty_leaves_from(&collector.next_key, collector.saved_generation);
         let dirty_leaves =
             || leaves.iter().filter_map(Leaf::resident).filter(|leaf| leaf.generation > collector.saved_generation);
-        dirty_leaves().for_each(|leaf| prefetch_line(leaf.page.as_ptr()));
+        dirty_leaves().for_each(|leaf| prefetch_line(leaf.page[..].as_ptr()));
         dirty_leaves().filter(|leaf| changes.is_uncollected(leaf)).for_each(|leaf| visit(LeafImage(leaf.page.clone())));
         let collector = upper_bound
             .map(|next_key| Collector { saved_generation: collector.saved_generation, next_key: next_key.to_vec() });

@@ -1,7 +1,8 @@
 //! A point-in-time view of a table, for a single sequential scan.
 
-use std::sync::Arc;
 use std::vec;
+
+use triomphe::Arc;
 
 use super::Table;
 use super::inner::{Children, Node};

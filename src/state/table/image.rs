@@ -28,7 +28,7 @@ impl LeafImage {
 
     /// Prefetches the page, or its beginning if it is large.
     pub fn prefetch(&self) {
-        prefetch_lines(self.0.as_ptr(), self.size().min(PAGE_MAX).div_ceil(64));
+        prefetch_lines(self.0[..].as_ptr(), self.size().min(PAGE_MAX).div_ceil(64));
     }
 
     pub fn count(&self) -> usize {

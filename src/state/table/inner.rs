@@ -4,7 +4,7 @@
 //! separator's *head* is its first eight bytes after that prefix. Heads are stored in a separate vector, and a search reads a
 //! full separator only if its head equals the key's.
 
-use std::sync::Arc;
+use triomphe::Arc;
 
 use super::leaf::Leaf;
 use super::page::{self, PAGE_MAX, PAGE_MERGE_THRESHOLD, PageView, Put};
@@ -77,6 +77,7 @@ pub(super) enum PartialSearch {
 }
 
 /// The first eight bytes of `tail`, zero-padded. They are read big-endian, so that integer order agrees with key order.
+#[inline]
 fn key_head(tail: &[u8]) -> u64 {
     if let Some(bytes) = tail.first_chunk::<8>() {
         return u64::from_be_bytes(*bytes);
@@ -333,19 +334,19 @@ impl Inner {
 
     /// Returns the node for writing, copying it first if a view shares it. Copying touches the reference count of every child,
     /// each in a different cache line.
-    fn make_mut<'a>(self: &'a mut Arc<Self>, pool: &mut PagePool) -> &'a mut Inner {
-        if Arc::strong_count(self) > 1 {
+    fn make_mut<'a>(node: &'a mut Arc<Inner>, pool: &mut PagePool) -> &'a mut Inner {
+        if Arc::strong_count(node) > 1 {
             // Estimate the node's size as two `Leaf`s per child: one for the child, and one for its separator.
-            pool.superseded_bytes += (self.children.len() * 2 * size_of::<Leaf>()) as u64;
+            pool.superseded_bytes += (node.children.len() * 2 * size_of::<Leaf>()) as u64;
         }
-        let inner = Arc::make_mut(self);
+        let inner = Arc::make_mut(node);
         inner.max_generation = pool.changes.generation;
         inner
     }
 
     /// Writes a record into the leaf at `path`. If this node splits, returns the new sibling with its separator.
-    pub fn put(self: &mut Arc<Self>, mut path: TreePath, put: &mut Put<'_>) -> Vec<(Vec<u8>, Arc<Inner>)> {
-        let inner = self.make_mut(put.pool);
+    pub fn put(node: &mut Arc<Inner>, mut path: TreePath, put: &mut Put<'_>) -> Vec<(Vec<u8>, Arc<Inner>)> {
+        let inner = Inner::make_mut(node, put.pool);
         let index = path.next_child();
         match &mut inner.children {
             Children::Leaves(leaves) => {
@@ -364,7 +365,7 @@ impl Inner {
                 }
             }
             Children::Inners(inners) => {
-                let new_siblings = inners[index].put(path, put);
+                let new_siblings = Inner::put(&mut inners[index], path, put);
                 inner.record_count += u64::from(put.replaced.is_none());
                 if new_siblings.is_empty() {
                     return Vec::new();
@@ -402,8 +403,8 @@ impl Inner {
     }
 
     /// Removes a record that is known to exist.
-    pub fn remove(self: &mut Arc<Self>, key: &[u8], pool: &mut PagePool) {
-        let inner = self.make_mut(pool);
+    pub fn remove(node: &mut Arc<Inner>, key: &[u8], pool: &mut PagePool) {
+        let inner = Inner::make_mut(node, pool);
         inner.record_count -= 1;
         let index = inner.find(key);
         match &mut inner.children {
@@ -418,7 +419,7 @@ impl Inner {
                 }
             }
             Children::Inners(inners) => {
-                inners[index].remove(key, pool);
+                Inner::remove(&mut inners[index], key, pool);
                 let child_count = inners[index].children.len();
                 if child_count == 0 {
                     inner.drop_child(index);

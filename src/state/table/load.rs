@@ -1,8 +1,7 @@
 //! Bulk-loads a table from sorted records, or from the leaves of a checkpoint.
 
-use std::sync::Arc;
-
 use quorate_base::checksum::hash64;
+use triomphe::Arc;
 
 use super::image::LeafImage;
 use super::inner::{FANOUT, Inner, Node};

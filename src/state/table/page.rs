@@ -14,13 +14,14 @@
 //! length of 65535 means that the value extends to the end of the page.
 
 use std::cmp::Ordering;
-use std::sync::Arc;
 
-use super::page_pool::PagePool;
+use triomphe::Arc;
+
+use super::page_pool::{PagePool, make_mut};
 use super::record_hash;
 
 /// A copy-on-write page, shared between the live table and its views.
-pub(super) type Page = Arc<[u8]>;
+pub(super) type Page = quorate_base::SharedBytes;
 
 /// The maximum size of a page with several records, which is 4 KiB including `ALLOC_OVERHEAD`. Pages of 8 KiB were no faster to
 /// read, 10 % slower to write, and caused longer stalls when copied.
@@ -319,12 +320,12 @@ pub(super) fn put(page: &mut Page, position: Result<usize, usize>, put: &mut Put
             put.replaced = Some((record_hash(put.key_hash, &page[from..to]), old_len));
             let fills_page = view.count() == 1 && old_len >= usize::from(LEN_TO_END);
             if old_len == put.value.len() {
-                Arc::make_mut(page)[from..to].copy_from_slice(put.value);
+                make_mut(page)[from..to].copy_from_slice(put.value);
                 return Split::new();
             }
             let tail_len = view.key(index).tail.len();
             if !fills_page && put.value.len() < old_len {
-                let bytes = Arc::make_mut(page);
+                let bytes = make_mut(page);
                 bytes[from..from + put.value.len()].copy_from_slice(put.value);
                 set_u16(bytes, from - tail_len - LEN_BYTES, put.value.len());
                 add_dead_bytes(bytes, old_len - put.value.len());
@@ -335,7 +336,7 @@ pub(super) fn put(page: &mut Page, position: Result<usize, usize>, put: &mut Put
                 && LEN_BYTES + tail_len + put.value.len() <= view.free_bytes()
                 && view.live_bytes() + put.value.len() <= PAGE_MAX
             {
-                let bytes = Arc::make_mut(page);
+                let bytes = make_mut(page);
                 let offset = append(bytes, from - tail_len..from, put.value);
                 set_u16(bytes, slot_offset(bytes, index) + 4, offset);
                 add_dead_bytes(bytes, LEN_BYTES + tail_len + old_len);
@@ -354,7 +355,7 @@ pub(super) fn put(page: &mut Page, position: Result<usize, usize>, put: &mut Put
                         grow(page, needed_bytes, put.pool);
                     }
                     if needed_bytes <= PageView(page).free_bytes() {
-                        insert(Arc::make_mut(page), index, tail, put.value);
+                        insert(make_mut(page), index, tail, put.value);
                         return Split::new();
                     }
                 }
@@ -374,7 +375,7 @@ pub(super) fn remove(page: &mut Page, index: usize, pool: &mut PagePool) {
     }
     let (from, to) = view.value_range(index);
     let size = LEN_BYTES + view.key(index).tail.len() + (to - from);
-    let bytes = Arc::make_mut(page);
+    let bytes = make_mut(page);
     let (slot, end) = (slot_offset(bytes, index), slot_offset(bytes, count));
     bytes.copy_within(slot + SLOT_BYTES..end, slot);
     set_u16(bytes, 0, count - 1);

@@ -3,7 +3,7 @@
 //! A growing page moves to the next size class, and another page soon needs an allocation of the size that it has freed. Keeping
 //! a few free pages per class avoids most allocator calls and reuses memory that is still in the CPU cache.
 
-use std::sync::Arc;
+use triomphe::Arc;
 
 use super::changes::ChangeTracker;
 use super::leaf::Leaf;
@@ -66,6 +66,15 @@ impl PagePool {
             self.free_pages[class].push(page);
         }
     }
+}
+
+/// Returns the bytes of a page for a write. Copies the page first if a view or a send shares it.
+#[inline]
+pub(super) fn make_mut(page: &mut Page) -> &mut [u8] {
+    if !page.is_unique() {
+        *page = Page::from(&page[..]);
+    }
+    Arc::get_mut(page).expect("the page is not shared")
 }
 
 fn class_index(size: usize) -> Option<usize> {

@@ -222,7 +222,7 @@ impl Table {
             if leaf.is_used.load(Ordering::Relaxed) {
                 leaf.is_used.store(false, Ordering::Relaxed);
             } else if leaf.generation <= saved_generation {
-                super::prefetch_line(leaf.page.as_ptr());
+                super::prefetch_line(leaf.page[..].as_ptr());
                 victims.push(index);
             }
         }
@@ -234,7 +234,7 @@ impl Table {
                     && PageView(page).count() > 0
                     && let Some(leaf_ref) = lookup(PageView(page).key(0))
                 {
-                    shared_bytes += if Arc::strong_count(page) > 1 { page.len() } else { 0 };
+                    shared_bytes += if triomphe::Arc::strong_count(page) > 1 { page.len() } else { 0 };
                     leaves[index] = Leaf::Evicted(leaf_ref);
                     evicted_count += 1;
                 }
@@ -250,14 +250,14 @@ impl Table {
     fn leaves_from_mut(&mut self, key: &[u8], generation: u32) -> &mut [Leaf] {
         let mut node = match &mut self.root {
             Node::Leaf(leaf) => return std::slice::from_mut(leaf),
-            Node::Inner(inner) => Arc::make_mut(inner),
+            Node::Inner(inner) => triomphe::Arc::make_mut(inner),
         };
         loop {
             let index = node.find(key);
             node.max_generation = node.max_generation.max(generation);
             match &mut node.children {
                 Children::Leaves(leaves) => return &mut leaves[index..],
-                Children::Inners(inners) => node = Arc::make_mut(&mut inners[index]),
+                Children::Inners(inners) => node = triomphe::Arc::make_mut(&mut inners[index]),
             }
         }
     }

@@ -25,6 +25,7 @@ pub(super) struct PathCache {
 }
 
 /// A cheap hash of the key, made of its length and its last eight bytes.
+#[inline]
 fn key_tag(key: &[u8]) -> u64 {
     key.last_chunk::<8>().map_or(0, |tail| u64::from_le_bytes(*tail)) ^ key.len() as u64
 }
@@ -94,7 +95,7 @@ impl Table {
                 match &node.children {
                     Children::Leaves(pages) => {
                         // Prefetch the page's header and slots.
-                        *leaf = pages[position].resident_page().inspect(|page| prefetch_lines(page.as_ptr(), 4));
+                        *leaf = pages[position].resident_page().inspect(|page| prefetch_lines(page[..].as_ptr(), 4));
                     }
                     Children::Inners(inners) => {
                         *node = &inners[position];
@@ -110,7 +111,7 @@ impl Table {
         for ((leaf, (tag, path)), key) in leaves.iter().zip(&mut cache.paths).zip(keys) {
             let Some(page) = leaf else { continue };
             if let Some((slot, position)) = PageView(page).candidate_slot(key.as_ref()) {
-                prefetch_lines(page.as_ptr().wrapping_add(position), 3);
+                prefetch_lines(page[..].as_ptr().wrapping_add(position), 3);
                 *tag = key_tag(key.as_ref());
                 path.level = 0;
                 path.slot = Ok(slot);
@@ -134,7 +135,7 @@ fn find_children(nodes: &[&Inner], keys: &[impl AsRef<[u8]>]) -> [usize; PREFETC
 
 /// Prefetches consecutive cache lines.
 #[inline]
-pub(crate) fn prefetch_lines(start: *const u8, lines: usize) {
+pub fn prefetch_lines(start: *const u8, lines: usize) {
     (0..lines).for_each(|line| prefetch_line(start.wrapping_add(line * 64)));
 }
 

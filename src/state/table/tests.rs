@@ -201,14 +201,14 @@ fn a_page_is_released_once_it_is_read() {
     for n in 0..10_000u64 {
         table.put(&n.to_be_bytes(), &[1; 100]);
     }
-    let old_page = Arc::downgrade(&pages(&table)[0]);
+    let old_page = pages(&table)[0].clone();
     let mut frozen = table.freeze();
     table.put(&1u64.to_be_bytes(), &[2; 100]);
-    assert!(old_page.upgrade().is_some(), "the view holds what the table replaced");
+    assert!(!old_page.is_unique(), "the view holds what the table replaced");
     for _ in 0..200 {
         frozen.next();
     }
-    assert!(old_page.upgrade().is_none(), "the page is freed after it was read");
+    assert!(old_page.is_unique(), "the page is freed after it was read");
 }
 
 #[test]
