@@ -16,6 +16,9 @@ use quorate_pipeline::stages::{LastTurns, Stages};
 
 /// Probability that a runnable thread is skipped in one turn.
 const SKIP_CHANCE: f64 = 0.3;
+/// Probability that an edge or the apply stage is slow, and the longest delay. It exceeds the time that a read waits for a view.
+const DELAY_CHANCE: f64 = 0.2;
+const DELAY_MAX: Nanos = Nanos(500_000);
 
 /// The simulated threads of one process.
 pub struct SimThreads {
@@ -31,6 +34,8 @@ struct SimThread {
     waker: Arc<FlagWaker>,
     /// The time at which the thread runs even if it has not been woken.
     deadline: Nanos,
+    /// If set, the thread is delayed, and runs at `deadline` whatever wakes it.
+    is_delayed: bool,
 }
 
 /// A waker that only sets a flag. The single-threaded simulator polls the flag instead of sleeping.
@@ -44,7 +49,7 @@ impl ChannelWaker for FlagWaker {
 
 impl SimThread {
     fn is_runnable(&self, now: Nanos) -> bool {
-        self.waker.0.load(Ordering::Relaxed) || self.deadline <= now
+        self.waker.0.load(Ordering::Relaxed) && !self.is_delayed || self.deadline <= now
     }
 }
 
@@ -56,6 +61,7 @@ impl SimThreads {
             last_turns: LastTurns::default(),
             waker: Arc::new(FlagWaker(AtomicBool::new(true))),
             deadline: Nanos::MAX,
+            is_delayed: false,
         });
         SimThreads { threads: threads.collect(), virtual_edge_count }
     }
@@ -105,6 +111,16 @@ impl SimThreads {
             let index = (first_index + step) % self.threads.len();
             let thread = &mut self.threads[index];
             if thread.is_runnable(now) && !rng.chance(SKIP_CHANCE) {
+                let may_delay = !thread.is_delayed && matches!(thread.stages[..], [Stage::Apply | Stage::Edge]);
+                thread.is_delayed = may_delay && rng.chance(DELAY_CHANCE);
+                if thread.is_delayed {
+                    thread.deadline = now.plus(Nanos(rng.between(1, DELAY_MAX.0)));
+                    // A real turn takes time, and the views are closed from its first write on.
+                    if thread.stages == [Stage::Apply] && core.apply.has_work() {
+                        core.apply.close_views();
+                    }
+                    continue;
+                }
                 thread.waker.0.store(false, Ordering::Relaxed);
                 // An edge may be in the middle of its reads when the apply stage begins to write.
                 let is_overlapping = thread.stages.contains(&Stage::Apply) && !thread.stages.contains(&Stage::Edge);

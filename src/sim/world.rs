@@ -171,6 +171,8 @@ impl World {
             Scenario::Sessions,
         ]) {
             Scenario::Sessions => World::with_session_clients(seed),
+            // These seeds add ZooKeeper clients, which depend most on the order of reads.
+            Scenario::Native => World::with_callers(seed.wrapping_mul(3).wrapping_add(2), Scenario::Native),
             scenario => World::with_callers(seed, scenario),
         };
         assert!(world.machines.processes().next().is_none(), "the number of cores is set before a node starts");

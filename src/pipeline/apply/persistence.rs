@@ -183,7 +183,7 @@ impl Apply {
     }
 
     /// Installs `machine` and cancels all work on the old state. `checkpoint` is the checkpoint that `machine` was loaded from.
-    fn set_state(&mut self, machine: Machine, checkpoint: Option<(CheckpointIndex, Arc<Root>)>) {
+    pub(super) fn set_state(&mut self, machine: Machine, checkpoint: Option<(CheckpointIndex, Arc<Root>)>) {
         *self.machine = machine;
         self.restart_read();
         self.queue.clear();

@@ -15,6 +15,11 @@ impl Apply {
         let _ = self.machine.apply(&ctx, &command, false, &mut self.effects).expect("a command of this release");
     }
 
+    /// Closes the views of the edges, as the first write of a turn does.
+    pub fn close_views(&mut self) {
+        self.machine.close_views();
+    }
+
     /// Lets a test prepare the state directly.
     pub fn machine_mut(&mut self) -> &mut Machine {
         &mut self.machine

@@ -495,3 +495,28 @@ fn authentication_counts_as_enabled_until_the_state_is_recovered() {
     harness.apply.turn(Nanos(0));
     assert!(!harness.apply.cluster_view.is_auth_enabled());
 }
+
+/// Runs a turn, and returns the view that it has opened.
+fn next_view(harness: &mut Harness) -> Option<crate::gate::ViewHandle> {
+    harness.edge.0.send(Reads { wants_views: true, ..Reads::default() });
+    harness.apply.turn(Nanos(0));
+    let mut messages = std::iter::from_fn(|| harness.edge.1.try_recv());
+    messages.find_map(|message| if let EdgeOut::View(view) = message { Some(view) } else { None })
+}
+
+#[test]
+fn no_view_opens_within_a_batch() {
+    let mut harness = Harness::new();
+    harness.put(0..COMMANDS_PER_TURN as u64 + 1);
+    assert!(next_view(&mut harness).is_none());
+    assert_eq!(next_view(&mut harness).unwrap().index, Index(1));
+}
+
+#[test]
+fn replacing_the_state_closes_the_views() {
+    let mut harness = Harness::new();
+    let view = next_view(&mut harness).unwrap();
+    assert!(next_view(&mut harness).is_none() && view.acquire().is_some(), "an idle turn keeps the view open");
+    harness.apply.set_state(Machine::new(), None);
+    assert!(view.acquire().is_none());
+}
