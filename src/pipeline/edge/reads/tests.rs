@@ -88,6 +88,15 @@ fn a_read_waits_for_the_next_view() {
     assert_eq!(node.forwarded_count(), 0);
 }
 
+/// A ZooKeeper session sets its watch when it gets the result, and the next turn may deliver changes.
+#[test]
+fn a_session_gets_its_result_before_any_later_change() {
+    let mut node = Node::new(b"v");
+    node.harness.receive(0, &frame(RequestKind::ReadLocal, 1, &get_query()));
+    node.harness.turn();
+    assert_eq!(node.harness.frames(0).len(), 1);
+}
+
 #[test]
 fn reads_stop_waiting_if_no_view_opens() {
     let mut node = Node::new(b"v");
