@@ -26,7 +26,8 @@ pub fn wait_for_writers(path: &Path, timeout: Duration) -> io::Result<()> {
     let (file, started_at, mut has_warned) = (File::open(path)?, Instant::now(), false);
     loop {
         match file.try_lock() {
-            Ok(()) => return file.sync_all(), // Closing the file releases the lock.
+            // Closing the file would not release the lock while a newly forked child still has the descriptor.
+            Ok(()) => return file.sync_all().and_then(|()| file.unlock()),
             Err(TryLockError::Error(error)) => return Err(error),
             Err(TryLockError::WouldBlock) => {}
         }
