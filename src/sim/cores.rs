@@ -34,7 +34,7 @@ struct SimThread {
     waker: Arc<FlagWaker>,
     /// The time at which the thread runs even if it has not been woken.
     deadline: Nanos,
-    /// If set, the thread is delayed, and runs at `deadline` whatever wakes it.
+    /// If set, the thread ignores wake-ups until `deadline`.
     is_delayed: bool,
 }
 
