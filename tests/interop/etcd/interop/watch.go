@@ -225,6 +225,12 @@ func watchCompacted(t *test) {
 	last := t.put("a", "3").Header.Revision
 	_, err := t.client.Compact(t.ctx, last)
 	t.ok(err)
+	// The watch may go to any member. A linearizable read makes each member apply the compaction first.
+	for _, endpoint := range t.endpoints {
+		member := t.connect(func(config *clientv3.Config) { config.Endpoints = []string{endpoint} })
+		_, err = member.Get(t.ctx, t.prefix+"a")
+		t.ok(err)
+	}
 	events := t.client.Watch(t.ctx, t.prefix+"a", clientv3.WithRev(first))
 	r := t.response(events)
 	t.refused("a watch from a compacted revision", r.Err(), rpctypes.ErrCompacted)
