@@ -5,13 +5,13 @@ use std::hint::black_box;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use quorate_base::channel::channel;
 use quorate_base::ports::{BlockingDisk, Disk, DiskEvent, DiskFault, File};
 use quorate_base::{
     Block, BootCount, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId, PAGE, checksum,
 };
 use quorate_journal::message::{StoreIn, StoreOut};
 use quorate_journal::{self as journal, Batch, BatchBuilder, ExpectedOwner, Params};
-use quorate_pipeline::channel::channel;
 use quorate_pipeline::store::Store;
 
 const CLUSTER: ClusterId = ClusterId(0xbe);
@@ -154,7 +154,7 @@ pub fn recover(args: RecoverArgs) -> Result<()> {
     let opened_journal = journal::open(&mut disk, &params, ExpectedOwner::default(), 0)?;
     let (mut to_store, store_input) = channel(64);
     let (store_output, mut from_store) = channel(64);
-    let mut store = Store::new(opened_journal.log, Vec::new(), store_input, store_output);
+    let mut store = Store::new(opened_journal.log, store_input, store_output);
     let body = vec![3u8; args.batch.next_multiple_of(16) - journal::BATCH_HEADER_BYTES];
     let (mut previous_chain, mut index, mut durable_index) = (Chain(0), Index(1), Index(0));
     let batch_count = (args.mib << 20) / (body.len() + journal::BATCH_HEADER_BYTES).next_multiple_of(PAGE);

@@ -7,6 +7,7 @@
 mod block;
 mod build;
 mod change;
+pub mod channel;
 pub mod checksum;
 mod duration;
 mod identity;

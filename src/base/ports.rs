@@ -258,6 +258,27 @@ pub enum DiskEvent {
     },
 }
 
+impl DiskEvent {
+    pub fn token(&self) -> u64 {
+        match self {
+            DiskEvent::Written { token, .. }
+            | DiskEvent::Read { token, .. }
+            | DiskEvent::Created { token, .. }
+            | DiskEvent::Removed { token, .. } => *token,
+        }
+    }
+
+    /// The result of the operation. Only a read has a block.
+    pub fn into_result(self) -> Result<Option<Block>, DiskFault> {
+        match self {
+            DiskEvent::Written { result, .. }
+            | DiskEvent::Created { result, .. }
+            | DiskEvent::Removed { result, .. } => result.map(|()| None),
+            DiskEvent::Read { result, .. } => result.map(Some),
+        }
+    }
+}
+
 /// The disk of an event loop. Offsets and lengths are whole pages. Requests in flight together may complete in any
 /// order.
 pub trait Disk {

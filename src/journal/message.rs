@@ -1,20 +1,23 @@
 //! The messages between the order stage and the store stage.
 
-use std::sync::Arc;
-
 use quorate_base::ports::DiskFault;
-use quorate_base::{Block, BootCount, Chain, Epoch, Incarnation, Index, MemberId, Membership, Nanos};
+use quorate_base::{BootCount, Chain, Epoch, Incarnation, Index, MemberId, Membership, Nanos};
 
-use crate::pages::{Extent, Root};
 use crate::{Batch, BatchHeader};
 
 /// Requests from the order stage to the store stage.
 #[derive(Clone, Debug)]
 pub enum StoreIn {
     /// Write the next batch. `epoch` is the epoch of the leader that sent it, and is echoed in the response.
-    Append { epoch: Epoch, batch: Batch },
+    Append {
+        epoch: Epoch,
+        batch: Batch,
+    },
     /// Drop all batches above `after`. The store waits for writes in flight, and appends nothing until the truncation completes.
-    Truncate { epoch: Epoch, after: Index },
+    Truncate {
+        epoch: Epoch,
+        after: Index,
+    },
     /// All batches up to this index are committed. The store records the index in later frames, so that it is known after a
     /// restart.
     Committed(Index),
@@ -22,11 +25,19 @@ pub enum StoreIn {
     SaveHardState(HardState),
     /// Read batches with a total size of about `bytes`, starting at the index `from`. They are needed by a lagging follower or by
     /// this node's apply stage.
-    Fetch { request_id: u64, from: Index, bytes: usize },
+    Fetch {
+        request_id: u64,
+        from: Index,
+        bytes: usize,
+    },
     /// Overwrite a batch that is damaged on this disk with this intact copy.
-    Repair { batch: Batch },
+    Repair {
+        batch: Batch,
+    },
     /// The batches below this index are no longer needed. Free the segments that hold only such batches.
-    Recycle { below: Index },
+    Recycle {
+        below: Index,
+    },
     /// Start an empty log after `base`, because a snapshot has replaced this node's state.
     ResetLog {
         epoch: Epoch,
@@ -35,38 +46,24 @@ pub enum StoreIn {
         config: Membership,
         config_index: Index,
     },
-    /// If this index has two root files, keep the newer one and delete the older one.
-    SnapshotKeep { index: Index },
-    /// Delete the newest root file of this index. An older root file of the same index is kept.
-    SnapshotDiscard { index: Index },
-    /// Delete all root files of this index.
-    SnapshotRemove { index: Index },
-    /// Begin a checkpoint of about `total_bytes`. `log_allowance_bytes` limits how much the log may grow until the checkpoint is
-    /// complete.
-    CheckpointBegin {
-        index: Index,
-        total_bytes: u64,
-        log_allowance_bytes: Option<u64>,
-        /// The earlier checkpoint whose extents the new one may reuse.
-        parent: Option<Arc<Root>>,
-    },
-    /// Write the next extent of the checkpoint.
-    WriteExtent { index: Index, number: u64, block: Block },
-    /// Write the checkpoint's root file. `extents` are the numbers of its extents, which must all be durable. The response is
-    /// `SnapshotSealed`.
-    CheckpointRoot { base: Base, extents: Vec<u64>, manifest: Vec<u8> },
-    /// Read `len` bytes at `offset` in the checkpoint's stream, the byte range that its numbered extents form. The response is
-    /// `PagesBytes`.
-    PagesRead { request_id: u64, root: Arc<Root>, offset: u64, len: usize },
-    /// Set the checkpoint that the background scrubber checks for damage: the one from which the state loads its leaves, or
-    /// `None` if there is none.
-    Scrub(Option<Arc<Root>>),
-    /// Write the checkpoint at `index` without a rate limit. If `index` is `None`, which is used at shutdown, this applies to all
-    /// checkpoints.
-    Unthrottle { index: Option<Index> },
+    Pacing(CheckpointPacing),
 }
 
-/// Responses from the store stage to the order stage, which forwards the responses about snapshots to the apply stage.
+/// The progress of a checkpoint. The log may grow only in step with it.
+#[derive(Clone, Copy, Debug)]
+pub enum CheckpointPacing {
+    /// A checkpoint of about `total_bytes` begins. `log_allowance_bytes` limits how much the log may grow until it is complete.
+    Begin {
+        attempt_id: u32,
+        total_bytes: u64,
+        log_allowance_bytes: Option<u64>,
+    },
+    /// This many bytes of the checkpoint are durable.
+    Written(u64),
+    End,
+}
+
+/// Responses from the store stage to the order stage.
 #[derive(Debug)]
 pub enum StoreOut {
     /// Every batch up to `up_to` is durable. `epoch` comes from the `Append` of the last of these batches, and `used_bytes` is
@@ -83,22 +80,13 @@ pub enum StoreOut {
     Repaired { index: Index },
     /// The response to `ResetLog`.
     LogReset { epoch: Epoch },
-    /// An extent of the checkpoint is durable.
-    ExtentWritten { index: Index },
-    /// This extent of the newest checkpoint is unreadable or corrupt.
-    ExtentDamaged(Extent),
-    /// The response to `PagesRead`. `bytes` is empty if the read failed.
-    PagesBytes { request_id: u64, bytes: Vec<u8> },
-    /// The root of the checkpoint that the next `SnapshotSealed` reports. Its extents are not overwritten while any reference to
-    /// it exists.
-    RootWritten(Arc<Root>),
-    /// The response to `CheckpointRoot`.
-    SnapshotSealed { index: Index, verified: bool },
+    /// The log has grown so much that this many bytes of the checkpoint should be written by now.
+    CheckpointDue { attempt_id: u32, bytes: u64 },
     /// Whether the log has only its reserved segments left, because the disk or the quota is full. New client writes are held
     /// back until `LogFull(false)` follows. The reserved segments are for commands already in progress, and for commands that
     /// free space.
     LogFull(bool),
-    /// Whether unrelated files have filled the file system, so that a segment or snapshot could not be written although it was
+    /// Whether unrelated files have filled the file system, so that a segment could not be written although it was
     /// within this node's quota.
     DiskFull(bool),
     /// The disk has failed. The store has stopped.

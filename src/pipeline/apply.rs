@@ -1,25 +1,25 @@
-//! The apply stage. It applies committed batches to the state, sends outcomes and changes to the edges, serves reads, and writes
-//! and loads checkpoints. Each turn does a bounded amount of each task.
+//! The apply stage. It applies committed batches to the state, sends outcomes and changes to the edges, and serves reads.
+//! It also runs the storage stage's short operations on leaves. Each turn does a bounded amount of each task.
 
 mod alarms;
 mod checkpoints;
 mod inspect;
 mod keep_alives;
 mod paging;
-mod persistence;
 mod read_views;
 pub mod reads;
+mod state_requests;
 #[cfg(any(test, feature = "testing"))]
 mod testing;
 mod timers;
-mod transfers;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use checkpoints::Checkpoints;
 use keep_alives::DeferredKeepAlives;
-use paging::Paging;
-use persistence::Replay;
+use paging::{Paging, Waiter};
+use quorate_base::channel::{self, Rx, Tx};
 use quorate_base::ports::Turn;
 use quorate_base::{BootCount, Epoch, Index, Nanos, NodeId, Origin, work};
 use quorate_journal::message::Base;
@@ -28,11 +28,10 @@ use quorate_realms::kv::ops::Alarm;
 use quorate_realms::machine::{ApplyResult, Machine};
 use quorate_realms::{ApplyContext, Effects};
 use quorate_state::{Command, Envelope};
+use quorate_storage::CheckpointConfig;
+use quorate_storage::message::{StateEvent, StateRequest};
 use reads::ReadState;
-use transfers::Transfers;
 
-use crate::channel::{self, Rx, Tx};
-use crate::checkpoints::{CheckpointConfig, CheckpointLoader, Checkpointer, RequestIds, Waiter};
 use crate::deferred_reads::DeferredReads;
 use crate::gate::Gate;
 use crate::message::{ApplyError, ApplyIn, ApplyOut, Changes, ClusterView, EdgeOut, Outcomes, Reads, ResultSlot};
@@ -52,6 +51,7 @@ const CHANGE_BYTES_PER_COMMAND: usize = 128;
 #[derive(Debug)]
 pub struct ApplyChannels {
     pub order: (Tx<ApplyOut>, Rx<ApplyIn>),
+    pub storage: (Tx<StateEvent>, Rx<StateRequest>),
     /// One pair of channels per edge, indexed by edge id.
     pub edges: Vec<(Tx<EdgeOut>, Rx<Reads>)>,
 }
@@ -86,13 +86,11 @@ pub struct Apply {
     /// On the leader, a local time and the cluster time at that moment. `ticks` is next computed from this pair at `tick_at`.
     clock: Option<(Nanos, Nanos)>,
     tick_at: Nanos,
-    replay: Replay,
-    loader: Option<Box<CheckpointLoader>>,
+    /// Whether the storage stage is loading a checkpoint that will replace the state.
+    is_paused: bool,
     checkpoint_config: CheckpointConfig,
-    checkpointer: Checkpointer,
+    checkpoints: Checkpoints,
     paging: Paging,
-    transfers: Transfers,
-    request_ids: RequestIds,
     /// Backups that wait for the end of a batch.
     pending_backups: Vec<ResultSlot>,
     effects: Effects,
@@ -174,13 +172,10 @@ impl Apply {
             ticks: base.ticks,
             clock: None,
             tick_at: Nanos(0),
-            replay: Replay::default(),
-            loader: None,
+            is_paused: false,
             checkpoint_config: CheckpointConfig::default(),
-            checkpointer: Checkpointer::new(&CheckpointConfig::default()),
+            checkpoints: Checkpoints::default(),
             paging: Paging::default(),
-            transfers: Transfers::default(),
-            request_ids: RequestIds::default(),
             pending_backups: Vec::new(),
             effects: Effects::default(),
             changes: Changes::default(),
@@ -216,7 +211,7 @@ impl Apply {
 
     /// The digest of the state at `applied`; `None` while a batch is only partly applied, or the state is missing.
     pub fn digest(&mut self) -> Option<u128> {
-        (self.is_between_batches() && self.loader.is_none() && !self.is_stateless).then(|| self.machine.digest())
+        (self.is_between_batches() && !self.is_paused && !self.is_stateless).then(|| self.machine.digest())
     }
 
     fn is_between_batches(&self) -> bool {
@@ -226,6 +221,7 @@ impl Apply {
     /// Whether any channel has input. Reads that wait for the state or for a leaf do not count.
     pub fn has_pending_messages(&self) -> bool {
         !self.channels.order.1.is_empty()
+            || !self.channels.storage.1.is_empty() && !self.is_halted
             || (self.is_serving()
                 && self.can_serve_local_reads()
                 && !self.awaits_leaves(Waiter::Query)
@@ -242,7 +238,7 @@ impl Apply {
 
     /// Whether the stage may apply commands and serve reads, which requires a state that is not being replaced.
     fn is_serving(&self) -> bool {
-        self.loader.is_none() && !self.is_stateless && !self.is_halted && self.pending_resets.is_empty()
+        !self.is_paused && !self.is_stateless && !self.is_halted && self.pending_resets.is_empty()
     }
 
     /// Whether a queued batch is so large that applying it takes longer than handing pending I/O requests to the kernel.
@@ -265,9 +261,10 @@ impl Apply {
             self.largest_command = (now, 0, Envelope::default());
         }
         self.drain_order_messages();
+        self.execute_state_requests();
         self.tick(now);
         self.notify_state_reset();
-        let (could_serve_reads, position_before) = (self.can_serve_local_reads(), (self.applied, self.cursor.offset));
+        let could_serve_reads = self.can_serve_local_reads();
         let mut next_timer_check_at = Nanos::MAX;
         if self.is_serving() {
             self.revoke_views();
@@ -292,26 +289,20 @@ impl Apply {
         }
         self.publish_auth_state();
         self.freeze_for_backups();
-        // Queued commands count as a backlog only if this turn has applied some of them. Otherwise they are waiting for something
-        // outside this stage.
-        let has_backlog = !self.queue.is_empty() && position_before != (self.applied, self.cursor.offset);
-        let checkpoint_at = if self.channels.order.0.free_slots() > RESERVED_SLOTS {
-            self.poll_checkpoints(has_backlog)
-        } else {
-            now.plus(channel::RETRY_INTERVAL)
-        };
-        // Checkpoint work closes the views too, so they would not last if more of it is due.
-        if checkpoint_at > now {
+        let has_table_work = self.poll_checkpoints() | self.poll_paging();
+        // The storage stage's requests close the views too, so the views would not last if more requests wait.
+        if self.channels.storage.1.is_empty() {
             self.open_views();
         }
         let has_ready_reads = !could_serve_reads && self.can_serve_local_reads();
         let can_progress = self.can_continue() || !self.pending_resets.is_empty() || has_ready_reads;
         let has_more_work =
-            std::mem::take(&mut self.has_notified_order) || can_progress && !self.is_halted || checkpoint_at <= now;
+            std::mem::take(&mut self.has_notified_order) || can_progress && !self.is_halted || has_table_work;
+        let is_flushed = self.channels.order.0.flush() & self.channels.storage.0.flush();
         let is_waiting = !self.queue.is_empty() || self.has_blocking_reads() || self.has_servable_reads();
-        let is_waiting = is_waiting && self.is_serving() || !self.channels.order.0.flush();
+        let is_waiting = is_waiting && self.is_serving() || !is_flushed || self.checkpoints.is_progress_unsent;
         let deadline = if is_waiting { now.plus(channel::RETRY_INTERVAL) } else { Nanos::MAX };
-        Turn { has_more_work, deadline: deadline.min(checkpoint_at).min(next_timer_check_at) }
+        Turn { has_more_work, deadline: deadline.min(next_timer_check_at) }
     }
 
     /// Whether another turn could apply a command or serve a read without new input.
@@ -369,7 +360,7 @@ impl Apply {
                 }
                 ApplyIn::QuorumCapacity(bytes) => self.machine.unshared_mut().set_size_limit(bytes),
                 ApplyIn::KeepAlives(keep_alives) => self.on_keep_alives(keep_alives),
-                message => self.handle_storage_message(message),
+                ApplyIn::Freeze(result_slot) => self.pending_backups.push(result_slot),
             }
         }
     }

@@ -31,8 +31,8 @@ use quorate_state::RealmId;
 use reads::ReadQueue;
 
 use crate::account::{AbandonedReads, MemoryAccount};
-use crate::channel::{self, Rx, Tx};
 use crate::message::{EdgeIn, EdgeOut, Outcomes, Proposals, ReadResponses, Reads};
+use quorate_base::channel::{self, Rx, Tx};
 
 /// The channels of one edge. The apply stage sends outcomes, read responses and changes on a single channel, so a watch event
 /// never arrives after a response that shows the change.

@@ -7,7 +7,7 @@ mod topology;
 
 pub use topology::{Cpu, Topology};
 
-/// A pipeline stage to be assigned to a thread. `Store` writes through the I/O ring of its event loop.
+/// A pipeline stage to be assigned to a thread. `Store` and `Storage` use the disk through their event loops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     Edge,
@@ -15,6 +15,7 @@ pub enum Stage {
     Store,
     Peer,
     Apply,
+    Storage,
 }
 
 /// One event loop thread, with its stages in execution order.
@@ -72,6 +73,8 @@ pub enum PinPolicy {
 /// The maximum number of edges. An `Origin` stores the edge id in one byte, and half of the values are reserved.
 pub const EDGES_MAX: usize = 64;
 
+/// With at least this many cores, the storage stage gets its own thread.
+const STORAGE_THREAD_CORES_MIN: usize = 4;
 /// With at least this many cores, the order stage gets its own thread.
 const ORDER_THREAD_CORES_MIN: usize = 8;
 /// With at least this many cores, three cores get no event loop, so that the kernel can use them.
@@ -93,9 +96,12 @@ pub fn layout(cores: usize, topology: &Topology, pin: PinPolicy) -> Vec<LoopSpec
     };
     // The number is the position of the thread's CPU in `cpus_by_preference`.
     let serial_threads = match cores {
-        0 | 1 => vec![("node", vec![Edge, Order, Store, Peer, Apply], 0)],
-        2 => vec![("core", vec![Order, Store, Peer, Apply], 0)],
-        3..ORDER_THREAD_CORES_MIN => vec![("order", vec![Order, Store, Peer], 1), ("apply", vec![Apply], 0)],
+        0 | 1 => vec![("node", vec![Edge, Order, Store, Peer, Apply, Storage], 0)],
+        2 => vec![("core", vec![Order, Store, Peer, Apply, Storage], 0)],
+        3 => vec![("order", vec![Order, Store, Peer], 1), ("apply", vec![Apply, Storage], 0)],
+        STORAGE_THREAD_CORES_MIN..ORDER_THREAD_CORES_MIN => {
+            vec![("order", vec![Order, Store, Peer], 1), ("apply", vec![Apply], 0)]
+        }
         _ => vec![("order", vec![Order], 1), ("store", vec![Store, Peer], 2), ("apply", vec![Apply], 0)],
     };
     let is_pinned = match pin {
@@ -118,7 +124,13 @@ pub fn layout(cores: usize, topology: &Topology, pin: PinPolicy) -> Vec<LoopSpec
     };
     let edges = (0..edge_count).map(|index| new_loop(format!("edge-{index}"), vec![Edge], serial_count + index));
     let others = serial_threads.into_iter().map(|(name, stages, position)| new_loop(name.into(), stages, position));
-    edges.chain(others).collect()
+    // The storage thread sleeps most of the time, so it gets no CPU of its own. The kernel runs it on the least busy CPU.
+    let storage = (cores >= STORAGE_THREAD_CORES_MIN).then(|| LoopSpec {
+        name: "storage".into(),
+        stages: vec![Storage],
+        cpu: None,
+    });
+    edges.chain(others).chain(storage).collect()
 }
 
 /// Lists one CPU of each physical core, and then their siblings. The siblings of the first two CPUs come last. Also returns the

@@ -7,12 +7,13 @@
 //! |---|---|
 //! | [`edge`] | serves client connections through the doors, and short reads through the [`gate`] |
 //! | [`order`] | gathers commands into batches and drives the consensus algorithm |
-//! | [`store`] | writes the log and the checkpoints |
+//! | [`store`] | writes the log |
 //! | [`peer`] | exchanges messages with other nodes |
 //! | [`apply`] | applies committed batches to the state and serves the other reads |
+//! | [`storage`](quorate_storage) | writes checkpoints, and reads evicted leaves |
 //!
 //! A stage is a plain struct: its `on_*` methods take input, and `turn` does a bounded amount of work. Stages send each other
-//! [`message`]s through bounded queues, the [`channel`]s. They use no threads, sockets or files, so the simulator runs the
+//! [`message`]s through bounded queues, the [channels](quorate_base::channel). They use no threads, sockets or files, so the simulator runs the
 //! same code.
 //!
 //! Only [`layout`] decides which stages share a thread. [`stage_group`] is the interface between a thread's event loop and its
@@ -20,8 +21,6 @@
 
 pub mod account;
 pub mod apply;
-pub mod channel;
-pub mod checkpoints;
 mod deferred_reads;
 pub mod edge;
 pub mod gate;
@@ -31,9 +30,7 @@ pub mod message;
 pub mod node;
 pub mod order;
 pub mod peer;
-pub mod snapshot_files;
 pub mod stage_group;
 pub mod stages;
 pub mod store;
 pub mod unauthenticated;
-pub mod volume;

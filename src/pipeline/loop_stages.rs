@@ -5,6 +5,7 @@ use std::sync::Arc;
 use quorate_base::Nanos;
 use quorate_base::ports::{DiskEvent, NetEvent, Turn};
 use quorate_doors::{NodeState, Servers};
+use quorate_storage::Storage;
 
 use crate::apply::Apply;
 use crate::edge::Edge;
@@ -27,6 +28,7 @@ pub struct LoopStages {
     store: Option<Store>,
     peers: Option<Peers>,
     apply: Option<Apply>,
+    storage: Option<Storage>,
     last_turns: LastTurns,
     /// Set only in the apply stage's loop, which publishes the state and the cluster view to the doors.
     doors: Option<Arc<Servers>>,
@@ -50,6 +52,7 @@ impl LoopStages {
         stage_groups[loop_index(Stage::Peer)].peers = Some(core.peers);
         stage_groups[loop_index(Stage::Apply)].apply = Some(core.apply);
         stage_groups[loop_index(Stage::Apply)].doors = Some(doors);
+        stage_groups[loop_index(Stage::Storage)].storage = Some(core.storage);
         stage_groups
     }
 
@@ -70,6 +73,7 @@ impl LoopStages {
             store: self.store.as_mut(),
             peers: self.peers.as_mut(),
             apply: self.apply.as_mut(),
+            storage: self.storage.as_mut(),
             last_turns: &mut self.last_turns,
         }
     }

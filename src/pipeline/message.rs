@@ -7,8 +7,7 @@ use quorate_base::{
 };
 pub use quorate_doors::{ClusterView, ReadItem};
 use quorate_journal::Batch;
-use quorate_journal::message::{Base, StoreIn};
-use quorate_journal::pages::{Extent, Root};
+use quorate_journal::message::Base;
 use quorate_observe::{Trace, TraceQuery};
 pub use quorate_realms::Member;
 use quorate_realms::catalog;
@@ -18,7 +17,6 @@ use quorate_realms::tree;
 use quorate_state::snapshot::{SizeCalculator, SnapshotEncoder};
 use quorate_state::table::PREFETCH_KEYS_MAX;
 
-use crate::checkpoints::LoadError;
 use crate::gate::ViewHandle;
 
 /// Commands from one edge to the order stage, with their envelopes filled in and ready for the log.
@@ -212,88 +210,20 @@ pub enum ApplyIn {
     /// finds a leader.
     MinReadIndex(Index),
     /// Linearizable reads to serve once `index` is applied.
-    ReadAt {
-        index: Index,
-        reads: Vec<Reads>,
-    },
+    ReadAt { index: Index, reads: Vec<Reads> },
     /// The current members and other cluster status that doors report to clients.
     ClusterView(Arc<ClusterView>),
     /// The epoch in which this node leads, or `None`. Timers restart with their full duration at the epoch's first batch.
     Leading(Option<Epoch>),
     /// Leader only: the cluster time was `ticks` when this node's clock showed `local_time`. Both clocks advance together from
     /// that point.
-    Clock {
-        local_time: Nanos,
-        ticks: Nanos,
-    },
+    Clock { local_time: Nanos, ticks: Nanos },
     /// Leader only: the bytes of state that a majority of the nodes can store.
     QuorumCapacity(u64),
     /// Leader only.
     KeepAlives(KeepAlives),
-    /// Replace the state with the checkpoint at `base`. `is_local` means that the checkpoint was on this disk at startup.
-    Load {
-        base: Base,
-        root: Arc<Root>,
-        is_local: bool,
-    },
-    /// The result of a page file read requested through `ApplyOut::Store`.
-    PagesBytes {
-        request_id: u64,
-        bytes: Vec<u8>,
-    },
-    /// The store stage has finished a checkpoint that the apply stage wrote. `root` is `None` if the checkpoint failed.
-    SnapshotSealed {
-        index: Index,
-        root: Option<Arc<Root>>,
-    },
-    /// Begin a checkpoint, unless one with an index greater than `newer_than` has already begun.
-    Checkpoint {
-        newer_than: Index,
-    },
     /// Freeze the state for a backup.
     Freeze(ResultSlot),
-    /// An extent of the checkpoint that the apply stage is writing is durable.
-    ExtentWritten {
-        index: Index,
-    },
-    /// The next checkpoint must rewrite the contents of this extent.
-    ExtentDamaged(Extent),
-    /// Another thread has found these leaves damaged, and waits for their repair.
-    LeavesDamaged(quorate_state::PrefetchSet),
-    /// A peer requests one part of a delta: the changes between the peer's checkpoint at `since` and this node's checkpoint
-    /// `root`.
-    SendDeltaPart {
-        to: NodeId,
-        root: Arc<Root>,
-        since: Index,
-        part: u64,
-    },
-    /// Start building a checkpoint from a peer's delta, given (attempt id, base). `None` cancels the current attempt.
-    ReceiveDelta(Option<(u32, Base)>),
-    /// The next part of the delta being received.
-    DeltaPart(Vec<u8>),
-    /// A peer requests the records of a leaf that is damaged on its disk.
-    LeafRequest {
-        from: NodeId,
-        offset: u64,
-        request: Vec<u8>,
-    },
-    LeafResponse {
-        from: NodeId,
-        offset: u64,
-        bytes: Vec<u8>,
-    },
-}
-
-/// The progress of an attempt to receive a delta.
-#[derive(Debug)]
-pub enum ReceiveEvent {
-    /// The apply stage needs the changes after this index.
-    NeedsChangesSince(Index),
-    /// One part has been fully processed.
-    PartConsumed,
-    Store(StoreIn),
-    Failed,
 }
 
 /// A message from the apply stage to the order stage.
@@ -310,56 +240,12 @@ pub enum ApplyOut {
         count: u32,
         commands: Vec<u8>,
     },
-    /// A request to forward to the store stage, such as the write of an extent.
-    Store(StoreIn),
-    /// A checkpoint has begun. It ends with either `Snapshot` or `SnapshotFailed`.
-    CheckpointStarted {
-        index: Index,
-    },
-    /// The checkpoint at `base` is durable and verified.
-    Snapshot {
-        base: Base,
-        root: Arc<Root>,
-    },
-    ReceiveProgress(u32, ReceiveEvent),
-    /// One part of a delta, to send to a peer.
-    DeltaPart {
-        to: NodeId,
-        index: Index,
-        part: u64,
-        bytes: Vec<u8>,
-    },
-    /// The checkpoint at this index could not be read while it was being sent to a peer.
-    CheckpointUnreadable {
-        index: Index,
-    },
-    /// A request to all peers for the records of a damaged leaf.
-    LeafRequest {
-        offset: u64,
-        request: Vec<u8>,
-    },
-    LeafResponse {
-        to: NodeId,
-        offset: u64,
-        bytes: Vec<u8>,
-    },
-    /// The local state was dropped to free memory for a peer's state, which then failed to load.
-    StateDropped,
-    /// A checkpoint was abandoned or failed verification, so its root file must be discarded.
-    SnapshotFailed {
-        index: Index,
-    },
     /// The requested checkpoint is loaded and verified, or the current state was newer and was kept.
     Loaded {
         base: Base,
         applied: Index,
         /// The apply stage has replaced its state, and dropped the batches in its queue.
         is_replaced: bool,
-    },
-    /// The requested checkpoint cannot be loaded. The state is unchanged, unless `StateDropped` preceded this message.
-    LoadFailed {
-        base: Base,
-        error: LoadError,
     },
     /// Sessions or leases for which node `to` sent keep-alives, but which no longer exist.
     Expired {

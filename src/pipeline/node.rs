@@ -2,24 +2,25 @@
 
 use std::sync::Arc;
 
+use quorate_base::channel::{ChannelWaker, DepthFn, Rx, Tx, channel, channel_with_waker, limit_bytes, noop_waker};
 use quorate_base::ports::BlockingDisk;
 use quorate_base::{Index, MemberId, Nanos};
 use quorate_journal::{OpenError, OpenedJournal, flag};
 use quorate_realms::machine::{ADVERTISED_LEVEL, Machine};
 use quorate_replica::{Options, PeerState, RecoveredState, Replica, Timing};
+use quorate_storage::message::StateRequest;
+use quorate_storage::snapshot_files::{self, SnapshotFiles};
+use quorate_storage::{CheckpointConfig, CheckpointLimits, Storage, StorageChannels};
 
 use crate::account::{self, MemoryAccount};
 use crate::apply::{Apply, ApplyChannels};
-use crate::channel::{ChannelWaker, DepthFn, Rx, Tx, channel, channel_with_waker, limit_bytes, noop_waker};
-use crate::checkpoints::{CheckpointConfig, CheckpointLimits};
 use crate::edge::{self, Edge};
 use crate::layout::{Endpoint, Stage};
 use crate::message::{AdminRequest, AdminResponse, EdgeOut};
 use crate::order::{EdgeChannelPair, Order, OrderChannels, OrderLimits};
 use crate::peer::{DirKey, MemberList, Peers};
-use crate::snapshot_files::{self, SnapshotFiles};
 use crate::stages::{LastTurns, Stages};
-use crate::store::{Scrubber, Store};
+use crate::store::Store;
 
 /// All stages of a node except the edges.
 pub struct CoreStages {
@@ -27,6 +28,7 @@ pub struct CoreStages {
     pub order: Order,
     pub store: Store,
     pub apply: Apply,
+    pub storage: Storage,
     pub last_turns: LastTurns,
 }
 
@@ -91,7 +93,11 @@ const TO_PEER_CAPACITY: usize = 256;
 const FROM_PEER_CAPACITY: usize = 1024;
 const FROM_EDGE_CAPACITY: usize = 64;
 const TO_EDGE_CAPACITY: usize = 1024;
+const STORAGE_CHANNEL_CAPACITY: usize = 256;
 const ADMIN_CHANNEL_CAPACITY: usize = 16;
+
+/// The storage stage reads no more leaves while this many bytes of them wait for the apply stage.
+const LOADED_BYTES_MAX: usize = 2 << 20;
 
 /// The admin port's ends of the channels to and from the order stage.
 pub struct AdminChannels {
@@ -151,17 +157,24 @@ impl CoreStages {
                 configs.extend(log.read(disk, slot.index, 1)?);
             }
         }
-        let SnapshotFiles { usable, unusable, files, pages, .. } = snapshot_files::scan(disk, cluster, &log)?;
+        let SnapshotFiles { usable, unusable, pages, .. } = snapshot_files::scan(disk, cluster, &log)?;
         let stateless = base.index.0 > 0 && usable.is_empty();
         let snapshot_indexes = usable.iter().map(|(base, ..)| base.index).chain(unusable);
         let leftover_snapshots = snapshot_indexes.filter(|&index| index != base.index).collect();
 
-        let [order, store, apply, peer] = [Stage::Order, Stage::Store, Stage::Apply, Stage::Peer].map(Endpoint::Stage);
+        let [order, store, apply, storage, peer] =
+            [Stage::Order, Stage::Store, Stage::Apply, Stage::Storage, Stage::Peer].map(Endpoint::Stage);
         let mut factory = ChannelFactory { waker, depths: Vec::new() };
         let (order_to_store, store_from_order) = factory.connect(order, store, STORE_CHANNEL_CAPACITY);
         let (store_to_order, order_from_store) = factory.connect(store, order, STORE_CHANNEL_CAPACITY);
         let (order_to_apply, apply_from_order) = factory.connect(order, apply, TO_APPLY_CAPACITY);
         let (apply_to_order, order_from_apply) = factory.connect(apply, order, FROM_APPLY_CAPACITY);
+        let (order_to_storage, storage_from_order) = factory.connect(order, storage, STORAGE_CHANNEL_CAPACITY);
+        let (storage_to_order, order_from_storage) = factory.connect(storage, order, STORAGE_CHANNEL_CAPACITY);
+        let (apply_to_storage, storage_from_apply) = factory.connect(apply, storage, STORAGE_CHANNEL_CAPACITY);
+        let state_requests = factory.connect(storage, apply, STORAGE_CHANNEL_CAPACITY);
+        let (storage_to_apply, apply_from_storage) =
+            limit_bytes(state_requests, LOADED_BYTES_MAX, StateRequest::leaf_bytes);
         let (order_to_peer, peer_from_order) = factory.connect(order, peer, TO_PEER_CAPACITY);
         let (peer_to_order, order_from_peer) = factory.connect(peer, order, FROM_PEER_CAPACITY);
         let (requests, order_requests) = channel(ADMIN_CHANNEL_CAPACITY);
@@ -198,23 +211,34 @@ impl CoreStages {
             edges: order_edges,
             store: (order_to_store, order_from_store),
             apply: (order_to_apply, order_from_apply),
+            storage: (order_to_storage, order_from_storage),
             peer: (order_to_peer, order_from_peer),
             admin_responses: order_responses,
             admin_requests: order_requests,
         };
         let order = Order::new(replica, tuning.order, channels, usable);
-        let channels = ApplyChannels { order: (apply_to_order, apply_from_order), edges: apply_edges };
+        let channels = ApplyChannels {
+            order: (apply_to_order, apply_from_order),
+            storage: (apply_to_storage, apply_from_storage),
+            edges: apply_edges,
+        };
         let mut machine = Machine::new();
         machine.set_max_level(tuning.max_level);
         machine.kv_mut().set_auto_compact_limit(tuning.kv_auto_compaction);
         machine.set_reap_interval(tuning.reap_interval);
         let mut apply = Apply::new(machine, node, boot, base, tuning.digest_interval, channels);
-        apply.set_checkpoints(CheckpointConfig {
+        let config = CheckpointConfig {
             limits: tuning.checkpoints,
             extent_bytes: log.params().extent_bytes(),
             volume: order.volume(),
             reader: disk.page_reader(),
-        });
+        };
+        apply.set_checkpoints(config.clone());
+        let channels = StorageChannels {
+            order: (storage_to_order, storage_from_order),
+            apply: (storage_to_apply, storage_from_apply),
+        };
+        let storage = Storage::new(config, cluster, pages, tuning.seed, channels);
         // Without a recovered commit index, local reads wait until the order stage learns the commit index from a leader.
         apply.set_min_read_index(if commit.0 > 0 { commit } else { Index(u64::MAX) });
         apply.set_read_budget(tuning.read_records_per_turn);
@@ -223,9 +247,8 @@ impl CoreStages {
         let mut peers = Peers::new(member_id, cluster, peer_state, peer_from_order, peer_to_order);
         // Set the members now, because other nodes may connect before the order stage announces them in its first turn.
         peers.set_members(MemberList::from_replica(order.replica()), order.replica().keys());
-        let scrubber = Scrubber::new(tuning.checkpoints.scrub_period, tuning.seed, order.volume());
-        let store = Store::new(log, files, store_from_order, store_to_order).with_pages(pages, scrubber);
-        Ok((CoreStages { peers, order, store, apply, last_turns: LastTurns::default() }, edge_channels, admin))
+        let store = Store::new(log, store_from_order, store_to_order);
+        Ok((CoreStages { peers, order, store, apply, storage, last_turns: LastTurns::default() }, edge_channels, admin))
     }
 
     /// Sets the key with which this node proves its identity to its peers. `salt` is random and new in each boot.
@@ -236,8 +259,16 @@ impl CoreStages {
 
     /// Borrows all core stages, and `edge` if given, to run them in one loop.
     pub fn stages<'a>(&'a mut self, edge: Option<&'a mut Edge>) -> Stages<'a> {
-        let CoreStages { peers, order, store, apply, last_turns } = self;
-        Stages { edge, order: Some(order), store: Some(store), peers: Some(peers), apply: Some(apply), last_turns }
+        let CoreStages { peers, order, store, apply, storage, last_turns } = self;
+        Stages {
+            edge,
+            order: Some(order),
+            store: Some(store),
+            peers: Some(peers),
+            apply: Some(apply),
+            storage: Some(storage),
+            last_turns,
+        }
     }
 
     /// Describes what the stages are waiting for, to help diagnose a node that is stuck.
@@ -245,9 +276,10 @@ impl CoreStages {
         let (order, apply, peers) =
             (self.order.has_pending_messages(), self.apply.has_pending_messages(), self.peers.has_pending_messages());
         format!(
-            "{}; {}; messages wait for order {order}, apply {apply}, peers {peers}; store {}; links {}",
+            "{}; {}; {}; messages wait for order {order}, apply {apply}, peers {peers}; store {}; links {}",
             self.order.describe_progress(),
             self.apply.describe_progress(),
+            self.storage.describe_progress(),
             if self.store.is_idle() { "idle".to_owned() } else { self.store.describe_progress() },
             self.peers.describe_links()
         )

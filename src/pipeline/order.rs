@@ -11,25 +11,27 @@ mod digests;
 mod disk_space;
 mod effects;
 mod level;
-mod loading;
 mod member_changes;
 mod queue;
 mod reads;
 mod shutdown;
 mod snapshots;
 mod status;
+mod storage;
 mod timings;
-mod transfers;
 
 use std::sync::Arc;
 
+use quorate_base::channel::{self, Rx, Tx};
 use quorate_base::ports::Turn;
 use quorate_base::{Index, MemberId, Nanos, NodeId};
 use quorate_journal::Params;
 use quorate_journal::message::{Base, StoreIn, StoreOut};
 use quorate_journal::pages::Root;
 use quorate_observe::Throttle;
-use quorate_replica::{Effect, Msg, PART_BYTES, Replica};
+use quorate_replica::{Effect, Msg, Replica};
+use quorate_storage::message::{StorageIn, StorageOut};
+use quorate_storage::volume::VolumeStats;
 
 use self::announced::AnnouncedState;
 use self::apply_feed::ApplyFeed;
@@ -41,14 +43,12 @@ use self::queue::{Proposal, ProposalQueue, UnappliedProposals};
 use self::reads::ReadIndexQueue;
 use self::shutdown::Shutdown;
 use self::snapshots::SnapshotTracker;
+use self::storage::Transfers;
 use self::timings::BatchTimings;
-use self::transfers::Transfers;
-use crate::channel::{self, Rx, Tx};
 use crate::message::{
     AdminRequest, AdminResponse, ApplyError, ApplyIn, ApplyOut, ClusterView, EdgeIn, EdgeOut, KeepAlives,
 };
 use crate::peer::{PeerIn, PeerOut};
-use crate::volume::VolumeStats;
 
 /// Limits of the order stage. Some limits depend on the size of the log.
 #[derive(Clone, Copy, Debug)]
@@ -121,6 +121,7 @@ pub struct OrderChannels {
     pub edges: Vec<EdgeChannelPair>,
     pub store: (Tx<StoreIn>, Rx<StoreOut>),
     pub apply: (Tx<ApplyIn>, Rx<ApplyOut>),
+    pub storage: (Tx<StorageIn>, Rx<StorageOut>),
     pub peer: (Tx<PeerIn>, Rx<PeerOut>),
     pub admin_responses: Tx<(u64, AdminResponse)>,
     pub admin_requests: Rx<(u64, AdminRequest)>,
@@ -249,10 +250,11 @@ impl Order {
     /// Whether a channel has input, or has a free slot for overflow messages. Input from the apply stage does not count, because
     /// that stage requests a turn itself for urgent messages.
     pub fn has_pending_messages(&self) -> bool {
-        let OrderChannels { edges, store, apply, peer, admin_requests, .. } = &self.channels;
-        !(store.1.is_empty() && peer.1.is_empty() && admin_requests.is_empty())
+        let OrderChannels { edges, store, apply, storage, peer, admin_requests, .. } = &self.channels;
+        !(store.1.is_empty() && storage.1.is_empty() && peer.1.is_empty() && admin_requests.is_empty())
             || store.0.can_flush()
             || apply.0.can_flush()
+            || storage.0.can_flush()
             || peer.0.can_flush()
             || edges.iter().any(|edge| !edge.rx.is_empty() || edge.tx.can_flush())
     }
@@ -281,6 +283,7 @@ impl Order {
         self.drain_peer_events(now);
         self.drain_store_events(now);
         self.drain_apply_events(now);
+        self.drain_storage_events(now);
         self.drain_edge_requests(now);
         self.handle_admin_requests(now, wall_ms);
         if now >= self.replica.deadline() {
@@ -319,7 +322,11 @@ impl Order {
     fn flush_channels(&mut self) -> bool {
         let channels = &mut self.channels;
         let are_edges_flushed = channels.edges.iter_mut().fold(true, |all_flushed, edge| edge.tx.flush() & all_flushed);
-        channels.store.0.flush() & channels.apply.0.flush() & channels.peer.0.flush() & are_edges_flushed
+        channels.store.0.flush()
+            & channels.apply.0.flush()
+            & channels.storage.0.flush()
+            & channels.peer.0.flush()
+            & are_edges_flushed
     }
 
     fn send_to_apply(&mut self, message: ApplyIn) {
@@ -382,8 +389,12 @@ impl Order {
             Msg::Digest { index, digest } => self.compare_digest(from, index, digest),
             Msg::FetchSnapshot { index, .. } => self.replica.on_fetch_progress(now, from, index),
             Msg::FetchDelta { index, since, offset, .. } => self.on_delta_request(now, from, index, since, offset),
-            Msg::LeafRequest { offset, request } => self.send_to_apply(ApplyIn::LeafRequest { from, offset, request }),
-            Msg::LeafResponse { offset, bytes } => self.send_to_apply(ApplyIn::LeafResponse { from, offset, bytes }),
+            Msg::LeafRequest { offset, request } => {
+                self.send_to_storage(StorageIn::LeafRequest { from, offset, request })
+            }
+            Msg::LeafResponse { offset, bytes } => {
+                self.send_to_storage(StorageIn::LeafResponse { from, offset, bytes })
+            }
             msg => unreachable!("the replica handles {msg:?}"),
         }
     }
@@ -413,18 +424,14 @@ impl Order {
                 }
                 StoreOut::Repaired { index } => self.replica.on_repaired(now, index),
                 StoreOut::LogReset { .. } => self.replica.on_log_reset(now),
-                StoreOut::RootWritten(root) => self.on_root_written(root),
-                StoreOut::SnapshotSealed { index, verified } => self.on_sealed(now, index, verified),
-                StoreOut::ExtentWritten { index } => self.send_to_apply(ApplyIn::ExtentWritten { index }),
-                StoreOut::ExtentDamaged(extent) => self.send_to_apply(ApplyIn::ExtentDamaged(extent)),
-                StoreOut::PagesBytes { request_id, bytes } => {
-                    self.send_to_apply(ApplyIn::PagesBytes { request_id, bytes })
+                StoreOut::CheckpointDue { attempt_id, bytes } => {
+                    self.send_to_storage(StorageIn::CheckpointDue { attempt_id, bytes })
                 }
                 StoreOut::LogFull(full) => {
                     self.disk_space.set_log_full(now, full);
                     self.replica.on_log_full(now, full);
                 }
-                StoreOut::DiskFull(is_full) => self.disk_space.is_disk_full = is_full,
+                StoreOut::DiskFull(is_full) => self.disk_space.lacks_segment_space = is_full,
                 StoreOut::Failed(fault) => {
                     self.halt(format!("{fault}; the node stops, check the disk and start it again"));
                 }
@@ -450,46 +457,15 @@ impl Order {
                         self.queue.push_internal(now, count, commands);
                     }
                 }
-                ApplyOut::Store(request) => self.send_to_store(request),
-                ApplyOut::CheckpointStarted { index } => {
-                    self.snapshots.on_started(index, self.replica.log().bytes_above(index));
-                    self.replica.on_snapshot_started(index);
-                    self.execute_effects(now);
-                }
-                ApplyOut::ReceiveProgress(attempt, event) => self.on_receive_event(now, attempt, event),
-                ApplyOut::DeltaPart { to, index, part, bytes } => {
-                    let (epoch, offset) = (self.replica.promised(), part * PART_BYTES as u64);
-                    self.outbox.push((to, Msg::SnapshotPart { epoch, index, offset, bytes }));
-                }
-                ApplyOut::CheckpointUnreadable { index } => self.replica.on_unreadable_snapshot(now, index),
-                ApplyOut::LeafRequest { offset, request } => self.broadcast(&Msg::LeafRequest { offset, request }),
-                ApplyOut::LeafResponse { to, offset, bytes } => {
-                    self.outbox.push((to, Msg::LeafResponse { offset, bytes }))
-                }
-                ApplyOut::StateDropped => self.replica.on_state_dropped(now),
-                ApplyOut::Snapshot { base, root } => {
-                    self.snapshots.add(root);
-                    self.snapshots.is_requested = false;
-                    self.disk_space.postpone_transfer(now);
-                    self.send_to_store(StoreIn::SnapshotKeep { index: base.index });
-                    self.replica.on_snapshot_saved(now, base);
-                }
-                ApplyOut::SnapshotFailed { index } => {
-                    self.snapshots.is_requested = false;
-                    self.snapshots.not_before = now.plus(self.disk_space.snapshot_backoff());
-                    self.replica.on_snapshot_failed();
-                    self.transfer_if_full(now);
-                    self.send_to_store(StoreIn::SnapshotDiscard { index });
-                }
                 ApplyOut::Loaded { base, applied, is_replaced } => {
                     self.apply_feed.on_loaded(applied, is_replaced);
                     self.replica.applied = applied;
                     self.snapshots.load_candidates.clear();
                     self.snapshots.on_started(base.index, self.replica.log().bytes_above(base.index));
-                    self.send_to_store(StoreIn::SnapshotKeep { index: base.index });
+                    self.send_to_storage(StorageIn::KeepRoot(base.index));
                     self.replica.on_snapshot_loaded(now, base);
+                    self.execute_effects(now);
                 }
-                ApplyOut::LoadFailed { base, error } => self.on_load_failed(now, base, &error),
                 ApplyOut::Expired { to, ids } if to == self.replica.node_id() => {
                     self.notify_edges(|| EdgeOut::Expired(ids.clone()));
                 }

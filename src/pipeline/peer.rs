@@ -37,12 +37,12 @@ use quorate_observe::{Audit, Throttle};
 use quorate_replica::{KeyReport, Msg, PeerState};
 pub use secrets::{Secrets, SecretsError};
 
-use crate::channel::{self, Rx, Tx};
 use crate::peer::inbound::{Inbound, has_inbound_from};
 use crate::peer::key_lookups::KeyLookups;
 use crate::peer::link::{Link, LinkState};
 use crate::peer::non_members::NonMemberBudget;
 use crate::unauthenticated::UnauthenticatedPeers;
+use quorate_base::channel::{self, Rx, Tx};
 
 /// A message from the order stage to the peer stage.
 #[derive(Debug)]

@@ -4,6 +4,7 @@
 
 use quorate_base::Nanos;
 use quorate_base::ports::{DiskEvent, NetEvent, Turn};
+use quorate_storage::Storage;
 
 use crate::apply::Apply;
 use crate::edge::Edge;
@@ -22,6 +23,7 @@ pub struct LastTurns {
     store: Turn,
     peers: Turn,
     apply: Turn,
+    storage: Turn,
 }
 
 impl Default for LastTurns {
@@ -34,6 +36,7 @@ impl Default for LastTurns {
             store: immediate_turn,
             peers: immediate_turn,
             apply: immediate_turn,
+            storage: immediate_turn,
         }
     }
 }
@@ -45,6 +48,7 @@ pub struct Stages<'a> {
     pub store: Option<&'a mut Store>,
     pub peers: Option<&'a mut Peers>,
     pub apply: Option<&'a mut Apply>,
+    pub storage: Option<&'a mut Storage>,
     pub last_turns: &'a mut LastTurns,
 }
 
@@ -57,6 +61,7 @@ impl Stages<'_> {
         self.store = self.store.filter(|_| is_included(Stage::Store));
         self.peers = self.peers.filter(|_| is_included(Stage::Peer));
         self.apply = self.apply.filter(|_| is_included(Stage::Apply));
+        self.storage = self.storage.filter(|_| is_included(Stage::Storage));
         self
     }
 
@@ -76,7 +81,11 @@ impl Stages<'_> {
     }
 
     pub fn on_disk<P: Ports>(self, now: Nanos, event: DiskEvent, ports: &mut P) {
-        self.store.expect("only the store's loop receives disk events").on_disk(now, event, ports);
+        const MESSAGE: &str = "a disk operation completes in the loop that has started it";
+        match Storage::owns(&event) {
+            true => self.storage.expect(MESSAGE).on_disk(event),
+            false => self.store.expect(MESSAGE).on_disk(now, event, ports),
+        }
     }
 
     /// Runs one round of the loop, visiting the stages in the order in which a write passes through them. The server, the
@@ -103,6 +112,11 @@ impl Stages<'_> {
         let runs_peers_early = self.order.as_ref().is_none_or(|order| !order.sent_only_commit_notices());
         if runs_peers_early {
             self.run_peers(now, ports);
+        }
+        if let Some(storage) = &mut self.storage
+            && (storage.has_work() || self.last_turns.storage.is_due(now))
+        {
+            self.last_turns.storage = storage.turn(now, ports);
         }
         if let Some(apply) = &mut self.apply
             && (apply.has_work() || self.last_turns.apply.is_due(now))
@@ -151,24 +165,26 @@ impl Stages<'_> {
 
     /// Combines the last results of all stages in this loop.
     fn next_turn(&self) -> Turn {
-        let LastTurns { edge, order, store, peers, apply } = *self.last_turns;
+        let LastTurns { edge, order, store, peers, apply, storage } = *self.last_turns;
         let turns = [
             self.edge.as_ref().map(|_| edge),
             self.order.as_ref().map(|_| order),
             self.store.as_ref().map(|_| store),
             self.peers.as_ref().map(|_| peers),
             self.apply.as_ref().map(|_| apply),
+            self.storage.as_ref().map(|_| storage),
             Some(Turn { has_more_work: self.has_pending_input(), ..Turn::IDLE }),
         ];
         turns.into_iter().flatten().fold(Turn::IDLE, Turn::merge)
     }
 
-    /// Whether the order, apply or peer stage has input. The check runs at the end of a round, because a stage that ran early
+    /// Whether the order, apply, storage or peer stage has input. The check runs at the end of a round, because a stage that ran early
     /// may have received input since.
     fn has_pending_input(&self) -> bool {
-        let Stages { order, peers, apply, .. } = self;
+        let Stages { order, peers, apply, storage, .. } = self;
         let has_input = order.as_ref().is_some_and(|order| order.has_pending_messages() || order.can_resume_feed())
             || apply.as_ref().is_some_and(|apply| apply.has_pending_messages())
+            || storage.as_ref().is_some_and(|storage| storage.has_work())
             || peers.as_ref().is_some_and(|peers| peers.has_pending_messages());
         has_input && order.as_ref().is_none_or(|order| order.halt_reason().is_none())
     }

@@ -1,5 +1,5 @@
-//! The store stage owns the disk. It appends batches and acknowledges them when they are durable. It also truncates, repairs and
-//! recycles the log, and writes the superblock, the root files and the page files.
+//! The store stage owns the log. It appends batches and acknowledges them when they are durable. It also truncates, repairs and
+//! recycles the log, and writes the superblock.
 //!
 //! Several batches are in flight at a time. A batch is durable when its body and its frame (a page that describes the batch) are
 //! written, and is acknowledged only when all earlier batches are durable too. A truncation or log reset waits for all in-flight
@@ -10,10 +10,9 @@
 pub mod harness;
 mod in_flight;
 mod ops;
-mod pages;
+mod pacer;
 mod reads;
 mod repairs;
-mod roots;
 mod space;
 mod superblock;
 #[cfg(test)]
@@ -24,21 +23,17 @@ use std::collections::VecDeque;
 
 use in_flight::InFlight;
 use ops::{DiskOps, Op};
-use pages::Pages;
-pub use pages::Scrubber;
-use quorate_base::ports::{Disk, DiskEvent, DiskFault, File, Turn};
+use pacer::Pacer;
+use quorate_base::channel::{self, Rx, Tx};
+use quorate_base::ports::{Disk, DiskEvent, DiskFault, Turn};
 use quorate_base::{Epoch, Index, Nanos};
-use quorate_journal::message::{StoreIn, StoreOut};
+use quorate_journal::message::{CheckpointPacing, StoreIn, StoreOut};
 use quorate_journal::{Batch, Log, PlacementError};
 use reads::Fetches;
 use repairs::Damage;
-use roots::RootFiles;
 use space::SpaceState;
 use superblock::{LogReset, SuperblockWriter};
 use watermark::Watermark;
-
-use crate::channel::{self, Rx, Tx};
-use crate::snapshot_files::PageFiles;
 
 /// The stage stops accepting input when this many responses are waiting for a slot in the channel to the order stage.
 const OUTBOX_MAX: usize = 64;
@@ -73,8 +68,8 @@ pub struct Store {
     recycle_below: Index,
     superblock: SuperblockWriter,
     space: SpaceState,
-    root_files: RootFiles,
-    pages: Pages,
+    /// Set while the storage stage writes a checkpoint.
+    pacer: Option<Pacer>,
     /// Whether a disk operation has completed since the last turn.
     has_events: bool,
     /// Set at shutdown. The stage accepts no more input.
@@ -84,8 +79,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Creates the stage. `root_files` lists the existing root files. If two files have the same index, the later entry is used.
-    pub fn new(log: Log, root_files: Vec<File>, rx: Rx<StoreIn>, tx: Tx<StoreOut>) -> Store {
+    pub fn new(log: Log, rx: Rx<StoreIn>, tx: Tx<StoreOut>) -> Store {
         Store {
             rx,
             tx,
@@ -102,18 +96,12 @@ impl Store {
             recycle_below: Index(0),
             superblock: SuperblockWriter::default(),
             space: SpaceState::default(),
-            root_files: RootFiles::new(log.cluster(), root_files),
-            pages: Pages::new(log.params().extent_bytes(), PageFiles::default(), Scrubber::default()),
+            pacer: None,
             has_events: false,
             is_closing: false,
             has_failed: false,
             log,
         }
-    }
-
-    /// Sets the existing page files and checkpoint roots, and the scrubber that verifies them.
-    pub fn with_pages(self, page_files: PageFiles, scrubber: Scrubber) -> Store {
-        Store { pages: Pages::new(self.log.params().extent_bytes(), page_files, scrubber), ..self }
     }
 
     pub fn log(&self) -> &Log {
@@ -128,8 +116,7 @@ impl Store {
     /// Describes the work in progress.
     pub fn describe_progress(&self) -> String {
         let blocked_request: String = format!("{:?}", self.blocked_request).chars().take(80).collect();
-        let (ops, root_files, pages) = (self.ops.describe(), self.root_files.describe(), self.pages.describe());
-        format!("store: waits with {blocked_request}; {ops}; {root_files}; {pages}")
+        format!("store: waits with {blocked_request}; {}; {:?}", self.ops.describe(), self.pacer)
     }
 
     /// Whether no operation is in flight, and no request or response is queued.
@@ -139,16 +126,10 @@ impl Store {
     }
 
     pub fn on_disk(&mut self, now: Nanos, event: DiskEvent, disk: &mut impl Disk) {
-        let (token, result) = match event {
-            DiskEvent::Written { token, result }
-            | DiskEvent::Created { token, result }
-            | DiskEvent::Removed { token, result } => (token, result.map(|()| None)),
-            DiskEvent::Read { token, result } => (token, result.map(Some)),
-        };
         // Ignore the completion if its token is stale or the stage has already failed.
-        let Some(op) = self.ops.take(token).filter(|_| !self.has_failed) else { return };
+        let Some(op) = self.ops.take(event.token()).filter(|_| !self.has_failed) else { return };
         let had_events = std::mem::replace(&mut self.has_events, true);
-        match (op, result) {
+        match (op, event.into_result()) {
             // Request a turn only after the last write of a batch, because there is nothing to acknowledge before that.
             (Op::Append { fence, index }, Ok(_)) => self.has_events = self.on_appended(fence, index) || had_events,
             (Op::Watermark(durable), Ok(_)) => self.watermark.on_state_frame_written(durable),
@@ -156,8 +137,6 @@ impl Store {
             (Op::Repair(index), Ok(_)) => self.on_repaired(index),
             (Op::CreateSegment, result) => self.on_created(now, result.map(|_| ()), disk),
             (Op::Fetch(id), result) => self.on_fetched(id, result.ok().flatten(), disk),
-            (Op::Pages(step), result) => self.on_pages(step, result, disk),
-            (Op::Root(index, step), result) => self.on_root_step(index, step, result, disk),
             (_, Err(fault)) => self.fail(fault),
         }
     }
@@ -170,7 +149,7 @@ impl Store {
         }
         while self.outbox.len() < OUTBOX_MAX && !self.is_closing {
             let Some(request) = self.blocked_request.take().or_else(|| self.rx.try_recv()) else { break };
-            self.blocked_request = self.handle_request(now, request, disk);
+            self.blocked_request = self.handle_request(request, disk);
             if self.blocked_request.is_some() || self.has_failed {
                 break;
             }
@@ -183,17 +162,17 @@ impl Store {
             self.start_repairs(disk);
         }
         let watermark_deadline = self.write_watermark_if_idle(now, disk);
-        let background_deadline = self.turn_pages(now, disk);
+        self.pace_checkpoint();
         self.flush();
         let retry_at = if self.outbox.is_empty() { Nanos::MAX } else { now.plus(channel::RETRY_INTERVAL) };
-        let deadline = self.retry_at().min(watermark_deadline).min(background_deadline).min(retry_at);
+        let deadline = self.retry_at().min(watermark_deadline).min(retry_at);
         let has_pending_work =
             !self.outbox.is_empty() || self.blocked_request.is_none() && !self.rx.is_empty() && !self.is_closing;
         Turn { has_more_work: has_pending_work && self.tx.free_slots() > 0, deadline }
     }
 
     /// Handles a request, or returns it if it must wait.
-    fn handle_request(&mut self, now: Nanos, request: StoreIn, disk: &mut impl Disk) -> Option<StoreIn> {
+    fn handle_request(&mut self, request: StoreIn, disk: &mut impl Disk) -> Option<StoreIn> {
         match request {
             StoreIn::Append { epoch, batch } => self.queue.push_back((epoch, batch)),
             StoreIn::Committed(commit) => self.log.commit = self.log.commit.max(commit),
@@ -225,17 +204,26 @@ impl Store {
             StoreIn::Repair { batch } => self.repair(batch, disk),
             StoreIn::Fetch { .. } if self.fetches.is_full() => return Some(request),
             StoreIn::Fetch { request_id, from, bytes } => self.fetch(request_id, from, bytes, disk),
-            StoreIn::SnapshotKeep { index } => self.root_files.keep(index, &mut self.ops, disk),
-            StoreIn::SnapshotDiscard { index } => self.discard_checkpoint(index, disk),
-            StoreIn::SnapshotRemove { index } => self.root_files.remove(index, &mut self.ops, disk),
-            StoreIn::CheckpointBegin { .. }
-            | StoreIn::WriteExtent { .. }
-            | StoreIn::CheckpointRoot { .. }
-            | StoreIn::PagesRead { .. }
-            | StoreIn::Scrub(_)
-            | StoreIn::Unthrottle { .. } => return self.accept_pages(now, request, disk),
+            StoreIn::Pacing(CheckpointPacing::Begin { attempt_id, total_bytes, log_allowance_bytes }) => {
+                let (used_bytes, free_bytes) = (self.log.used_bytes(), self.log.free_bytes(!self.is_growth_blocked()));
+                self.pacer = Some(Pacer::new(attempt_id, total_bytes, log_allowance_bytes, used_bytes, free_bytes));
+            }
+            StoreIn::Pacing(CheckpointPacing::Written(bytes)) => {
+                self.pacer.iter_mut().for_each(|pacer| pacer.written_bytes = bytes)
+            }
+            StoreIn::Pacing(CheckpointPacing::End) => self.pacer = None,
         }
         None
+    }
+
+    /// Tells the storage stage when the growth of the log makes another extent of the checkpoint due.
+    fn pace_checkpoint(&mut self) {
+        let Some(pacer) = &mut self.pacer else { return };
+        let (bytes, extent_bytes) = (pacer.due_bytes(self.log.used_bytes()), self.log.params().extent_bytes());
+        if bytes / extent_bytes > pacer.reported_due_bytes / extent_bytes {
+            pacer.reported_due_bytes = bytes;
+            self.outbox.push_back(StoreOut::CheckpointDue { attempt_id: pacer.attempt_id, bytes });
+        }
     }
 
     /// Whether the log may be truncated or reset, which requires that no log or superblock write is in flight. A late write could
@@ -259,7 +247,7 @@ impl Store {
         let free_before = self.log.free_bytes(false);
         self.log.recycle(self.recycle_below.min(first_in_flight));
         assert!(self.log.first_index() <= first_in_flight, "a batch was recycled during its write");
-        self.pages.on_recycled(self.log.free_bytes(false) - free_before);
+        self.pacer.iter_mut().for_each(|pacer| pacer.log_free_bytes += self.log.free_bytes(false) - free_before);
         if first_in_flight >= self.recycle_below {
             self.recycle_below = Index(0);
         }
@@ -278,7 +266,8 @@ impl Store {
         }
         let params = *self.log.params();
         // While a checkpoint is being written, the log may grow only in step with it. This many bytes may be appended now.
-        let mut appendable_bytes = self.pages.log_allowance(self.log.used_bytes());
+        let mut appendable_bytes =
+            self.pacer.as_ref().map_or(u64::MAX, |pacer| pacer.log_allowance(self.log.used_bytes()));
         while let Some((_, batch)) = self.queue.front()
             && appendable_bytes > 0
             && self.in_flight.len() < params.window_batches as usize
@@ -300,7 +289,7 @@ impl Store {
         self.watermark.on_frame_started(self.log.commit());
         self.writer_epoch = epoch;
         let op = self.in_flight.push(index, epoch, bytes, writes.len());
-        self.pages.on_appended(batch.block().len() as u64);
+        self.pacer.iter_mut().for_each(|pacer| pacer.appended_bytes += batch.block().len() as u64);
         for write in writes {
             self.ops.write(op, write, disk);
         }

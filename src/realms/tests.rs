@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate_base::Nanos;
 use quorate_state::checkpoint::{
-    self, CheckpointIndex, CheckpointWriter, CorruptionError, EvictionCursor, LeafLoader, LeafReader, PartId,
+    self, CheckpointIndex, CheckpointWriter, ColdLeaves, CorruptionError, LeafLoader, LeafReader, PartId, SavedTables,
     StateParts, SummaryFn,
 };
 use quorate_state::table::Builder;
@@ -87,25 +87,33 @@ impl MemoryDisk {
     /// Writes a checkpoint of `table` to a new disk, and evicts all leaves.
     pub fn evict(table: &mut Table) -> Arc<MemoryDisk> {
         let (mut parts, mut index) = (SingleTable(table), CheckpointIndex::new(EXTENT_BYTES));
-        let (mut writer, mut bytes) = (CheckpointWriter::begin(&mut index, &mut parts, 1, u64::MAX), Vec::new());
+        let (mut saved_tables, mut bytes) = (SavedTables::default(), Vec::new());
+        let mut writer = CheckpointWriter::begin(&mut index, saved_tables.begin_checkpoint(&mut parts), 1, u64::MAX);
+        while saved_tables.can_collect(&parts) {
+            writer.on_changed(saved_tables.collect(&mut parts).unwrap());
+        }
         loop {
-            match writer.step(&mut index, &mut parts) {
+            match writer.step(&mut index) {
                 checkpoint::WriteStep::Extent(_, block) => bytes.extend_from_slice(&block),
                 checkpoint::WriteStep::Done { .. } => break writer.commit(&mut index),
                 _ => {}
             }
         }
-        let (disk, mut cursor) = (Arc::new(MemoryDisk { bytes, bytes_read: 0.into() }), EvictionCursor::default());
-        index.attach(&mut parts, &(disk.clone() as Arc<dyn LeafReader>));
-        (0..2).for_each(|_| while !index.evict(&mut cursor, &mut parts) {});
+        let (disk, mut cold) = (Arc::new(MemoryDisk { bytes, bytes_read: 0.into() }), ColdLeaves::default());
+        saved_tables.commit(&mut parts, Some(disk.clone()));
+        (0..2).for_each(|_| while !saved_tables.find_cold(&mut parts, &mut cold) {});
+        index.locate(&mut cold);
+        saved_tables.evict(&mut parts, &cold);
         disk
     }
 
     pub fn load_leaves(&self, table: &mut Table, requests: PrefetchSet) {
+        let mut loader = LeafLoader::default();
         for request in requests {
             let bytes = self.read(request.offset(), request.leaf_ref.location.len as usize);
-            LeafLoader::default().load(&mut SingleTable(table), request, request.offset(), &bytes).unwrap();
+            loader.load(request, request.offset(), &bytes).unwrap();
         }
+        loader.take_loaded().install(&mut SingleTable(table));
     }
 
     /// Asserts that less than 16 MiB were read since the last call.

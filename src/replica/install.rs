@@ -1,7 +1,7 @@
 //! Installs a peer's snapshot: fetches the snapshot in parts, waits until it is verified and loaded, and continues the
 //! log after it.
 //!
-//! Only the *delta* is fetched: the key ranges that differ from the local checkpoint. The apply stage builds a new checkpoint
+//! Only the *delta* is fetched: the key ranges that differ from the local checkpoint. The storage stage builds a new checkpoint
 //! from the delta.
 
 use std::collections::BTreeMap;
@@ -28,17 +28,17 @@ pub struct SnapshotInstall {
     pub base: Base,
     pub config: Membership,
     pub config_index: Index,
-    /// The parts before this offset have arrived and were passed to the apply stage.
+    /// The parts before this offset have arrived and were passed to the storage stage.
     offset: u64,
     /// The parts before this offset have been requested.
     requested_offset: u64,
     /// The parts that arrived out of order, by offset.
     out_of_order_parts: BTreeMap<u64, Vec<u8>>,
-    /// The number of parts that the apply stage has not consumed yet.
+    /// The number of parts that the storage stage has not consumed yet.
     unwritten_part_count: u64,
     phase: Phase,
     progress_at: Nanos,
-    /// The index of the local checkpoint that the delta builds on. `None` until the apply stage has reported it.
+    /// The index of the local checkpoint that the delta builds on. `None` until the storage stage has reported it.
     local_index: Option<Index>,
     /// Whether the sending node has stopped responding. A new offer of the same snapshot resumes the fetch.
     is_stalled: bool,
@@ -48,9 +48,9 @@ pub struct SnapshotInstall {
 enum Phase {
     #[default]
     Fetching,
-    /// All parts have arrived, and the store stage is writing and verifying the checkpoint's root file.
+    /// All parts have arrived, and the storage stage is writing and verifying the checkpoint's root file.
     Verifying,
-    /// The apply stage is loading the snapshot.
+    /// The storage stage is loading the snapshot.
     Loading,
     /// The store is starting an empty log after the snapshot.
     ResettingLog,
@@ -168,7 +168,7 @@ impl Replica {
         }
     }
 
-    /// Called when the apply stage is ready to receive a delta on top of its checkpoint at `since`.
+    /// Called when the storage stage is ready to receive a delta on top of its checkpoint at `since`.
     pub fn on_ready_for_delta(&mut self, now: Nanos, since: Index) {
         if let Some(install) = &mut self.install {
             install.local_index = Some(since);
@@ -177,7 +177,7 @@ impl Replica {
         self.request_parts();
     }
 
-    /// Called when the apply stage has received the whole delta, and the store stage is writing the checkpoint's root file.
+    /// Called when the storage stage has received the whole delta, and is writing the checkpoint's root file.
     pub fn on_delta_received(&mut self) {
         self.install.iter_mut().for_each(|install| install.phase = Phase::Verifying);
     }
@@ -191,7 +191,7 @@ impl Replica {
         }
     }
 
-    /// Called when the apply stage has consumed a part of the delta for `index`, so that another part may be requested.
+    /// Called when the storage stage has consumed a part of the delta for `index`, so that another part may be requested.
     pub fn on_part_written(&mut self, index: Index) {
         if let Some(install) = self.install.as_mut().filter(|install| install.base.index == index) {
             install.unwritten_part_count = install.unwritten_part_count.saturating_sub(1);
@@ -228,7 +228,7 @@ impl Replica {
         self.request_parts();
     }
 
-    /// Called when the store stage has read back a fetched snapshot. Returns whether the snapshot belongs to the current
+    /// Called when the storage stage has read back a fetched snapshot. Returns whether the snapshot belongs to the current
     /// installation.
     pub fn on_fetched_snapshot(&mut self, now: Nanos, index: Index, is_verified: bool) -> bool {
         let is_current = |install: &&mut SnapshotInstall| {

@@ -44,9 +44,9 @@ pub use latencies::{LatencySource, LatencyTrackers};
 pub use node_client::NodeClient;
 pub use peer_client::PeerClient;
 pub use peer_requests::Mailbox;
+use quorate_base::channel::ChannelWaker;
 use quorate_doors::Servers;
 use quorate_observe::MetricsWriter;
-use quorate_pipeline::channel::ChannelWaker;
 pub use routes::{ENDPOINTS, Endpoint};
 use server::Server;
 use tokio::task::{LocalSet, spawn_local};
@@ -153,8 +153,8 @@ mod tests {
     use std::net::TcpStream;
     use std::sync::atomic::Ordering;
 
+    use quorate_base::channel::channel;
     use quorate_base::{ConnId, Incarnation, Index, Member, Membership, NodeId, Permissions, Role};
-    use quorate_pipeline::channel::channel;
     use quorate_pipeline::message::{AdminRequest, AdminResponse, Status};
     use quorate_pipeline::peer::AdminQuery;
 

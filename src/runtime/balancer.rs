@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicIsize, Ordering};
 
 use crossbeam::queue::SegQueue;
+use quorate_base::channel::ChannelWaker;
 use quorate_base::ports::Listener;
-use quorate_pipeline::channel::ChannelWaker;
 
 use crate::waker::LoopWaker;
 

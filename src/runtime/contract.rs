@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use quorate_base::channel::{Rx, Tx, channel_with_waker};
 use quorate_base::ports::{CloseReason, DiskEvent, Endpoints, File, Listener, NetEvent, Turn};
 use quorate_base::{Block, ConnId, Index, Nanos, Rng, SendBuffer, SharedBytes};
 use quorate_observe::LoopCounters;
-use quorate_pipeline::channel::{Rx, Tx, channel_with_waker};
 use quorate_pipeline::stage_group::{Ports, StageGroup};
 use testkit::{TIMEOUT, wait_for, wait_until};
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_base::ports::BlockingDisk;
 use quorate_journal::{DiskSpace, LimitTooSmall, Params, superblock};
-use quorate_pipeline::volume::VolumeStats;
+use quorate_storage::volume::VolumeStats;
 
 use crate::config::Config;
 use crate::start_error::StartError;

@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 
+use quorate_base::channel::ChannelWaker;
 use quorate_base::ports::{DiskEvent, File};
-use quorate_pipeline::channel::ChannelWaker;
 
 use crate::dir::{DataDir, ShrinkingFile};
 use crate::waker::LoopWaker;

@@ -8,7 +8,7 @@ use quorate_base::{Block, BootCount, Chain, ClusterId, Epoch, Index, Nanos};
 use quorate_journal::message::Base;
 use quorate_journal::snapshot::{self, VerifiedSnapshot};
 use quorate_journal::{self as journal, OpenError};
-use quorate_pipeline::checkpoints::{Conversion, ConvertError};
+use quorate_storage::{Conversion, ConvertError};
 
 use super::serve::bootstrap_values;
 use crate::config::Config;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use quorate_base::channel::DepthFn;
 use quorate_doors::{NodeMetrics, Totals};
 use quorate_observe::{Counter, Kind, LoopCounters, MetricsWriter, SharedHistogram};
 use quorate_pipeline::account::MemoryAccount;
-use quorate_pipeline::channel::DepthFn;
 use quorate_pipeline::edge::{Counters, Edge, OpLatency};
 use quorate_pipeline::order::Order;
 use quorate_pipeline::peer::Peers;

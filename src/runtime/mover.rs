@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use quorate_base::channel::ChannelWaker;
 use quorate_base::keys::{ConfigError, config_error};
 use quorate_base::{Nanos, host_of};
 use quorate_doors::exchange::MoverChannels;
 use quorate_mover::{Endpoint, IoRequest, LinkId, Mailbox, Mover, Services, Spool};
-use quorate_pipeline::channel::ChannelWaker;
 use quorate_tls::{self as tls, Socket, TlsError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConfig;

@@ -5,9 +5,9 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
 
+use quorate_base::channel::ChannelWaker;
 use quorate_base::ports::Listener;
 use quorate_doors::{self as doors, Host};
-use quorate_pipeline::channel::ChannelWaker;
 use quorate_pipeline::peer::Secrets;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

@@ -51,7 +51,7 @@ pub enum StartError {
     #[error("{dir}: {error}")]
     Journal { dir: String, error: OpenError },
     #[error("cannot write the state to {dir}: {error}. Empty that directory before the next attempt")]
-    Convert { dir: String, error: quorate_pipeline::checkpoints::ConvertError },
+    Convert { dir: String, error: quorate_storage::ConvertError },
     #[error("{0}; check the device, then start again")]
     Disk(#[from] DiskFault),
     #[error("cannot determine the free space of {dir}: {error}")]

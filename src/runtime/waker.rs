@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
 
-use quorate_pipeline::channel::ChannelWaker;
+use quorate_base::channel::ChannelWaker;
 use rustix::event::{EventfdFlags, eventfd};
 
 const AWAKE: u8 = 0;

@@ -5,9 +5,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use quorate_base::channel::{ChannelWaker, noop_waker};
 use quorate_base::ports::Turn;
 use quorate_base::{Nanos, Rng};
-use quorate_pipeline::channel::{ChannelWaker, noop_waker};
 use quorate_pipeline::edge::Edge;
 use quorate_pipeline::layout::{Endpoint, PinPolicy, Stage, Topology, layout};
 use quorate_pipeline::node::CoreStages;
@@ -16,9 +16,12 @@ use quorate_pipeline::stages::{LastTurns, Stages};
 
 /// Probability that a runnable thread is skipped in one turn.
 const SKIP_CHANCE: f64 = 0.3;
-/// Probability that an edge or the apply stage is slow, and the longest delay. It exceeds the time that a read waits for a view.
+/// Probability that an edge, apply or storage is slow, and the longest delay. It exceeds the time that a read waits for a view.
 const DELAY_CHANCE: f64 = 0.2;
 const DELAY_MAX: Nanos = Nanos(500_000);
+/// Probability that a delay of apply or storage is long enough for a whole checkpoint or transfer, and the longest such delay.
+const STALL_CHANCE: f64 = 0.005;
+const STALL_MAX: Nanos = Nanos(50_000_000);
 
 /// The simulated threads of one process.
 pub struct SimThreads {
@@ -111,12 +114,14 @@ impl SimThreads {
             let index = (first_index + step) % self.threads.len();
             let thread = &mut self.threads[index];
             if thread.is_runnable(now) && !rng.chance(SKIP_CHANCE) {
-                let may_delay = !thread.is_delayed && matches!(thread.stages[..], [Stage::Apply | Stage::Edge]);
+                let may_delay =
+                    !thread.is_delayed && matches!(thread.stages[0], Stage::Apply | Stage::Edge | Stage::Storage);
                 thread.is_delayed = may_delay && rng.chance(DELAY_CHANCE);
                 if thread.is_delayed {
-                    thread.deadline = now.plus(Nanos(rng.between(1, DELAY_MAX.0)));
+                    let is_stalled = thread.stages[0] != Stage::Edge && rng.chance(STALL_CHANCE);
+                    thread.deadline = now.plus(Nanos(rng.between(1, if is_stalled { STALL_MAX } else { DELAY_MAX }.0)));
                     // A real turn takes time, and the views are closed from its first write on.
-                    if thread.stages == [Stage::Apply] && core.apply.has_work() {
+                    if thread.stages[0] == Stage::Apply && core.apply.has_work() {
                         core.apply.close_views();
                     }
                     continue;

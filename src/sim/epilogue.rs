@@ -8,7 +8,6 @@ use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{Index, MemberId, Nanos, NodeId, Role};
 use quorate_journal::message::Base;
 use quorate_journal::{self as journal, BatchHeader, flag};
-use quorate_pipeline::checkpoints;
 
 use crate::disk::DiskImage;
 use crate::machine::{Machine, expected_owner};
@@ -307,7 +306,7 @@ impl World {
                 let disk = &mut machine.disk;
                 let is_intact = decode_root(&disk.contents()[&file]).is_some_and(|root| {
                     let base = Base { index, ..Base::default() };
-                    checkpoints::load(base, &root, |file, offset, buf| BlockingDisk::read(disk, file, offset, buf))
+                    quorate_storage::load(base, &root, |file, offset, buf| BlockingDisk::read(disk, file, offset, buf))
                         .is_ok()
                 });
                 newest_snapshot = newest_snapshot.max(if is_intact { index } else { newest_snapshot });

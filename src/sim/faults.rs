@@ -5,8 +5,8 @@
 
 use quorate_base::{Nanos, NodeId, Rng};
 use quorate_journal::Params;
-use quorate_pipeline::checkpoints::CheckpointLimits;
 use quorate_realms::machine::FEATURE_LEVEL;
+use quorate_storage::CheckpointLimits;
 
 use crate::disk::DiskOptions;
 use crate::net::NetOptions;

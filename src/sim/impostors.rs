@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, Epoch, Incarnation, Index, Member, MemberId, Membership, NodeId, Role};
-use quorate_pipeline::channel::{Rx, Tx, channel};
 use quorate_pipeline::peer::{
     AdminQuery, Authenticator, CHALLENGE_PREFIX, DirKey, Mailbox, PeerQuery, Secrets, decode_response,
 };

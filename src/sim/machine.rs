@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
+use quorate_base::channel::noop_waker;
 use quorate_base::ports::{Datagrams, Disk, DiskEvent, File, Listener, Net, NetEvent, Turn};
 use quorate_base::{Block, ChangeOutcome, ClusterId, ConnId, Incarnation, MemberId, Nanos, NodeId, Origin, Rng};
 use quorate_checker::RegisterOp;
@@ -12,7 +13,6 @@ use quorate_doors::etcd::{self, Etcd, PasswordWorker};
 use quorate_doors::zk::{self, Config, ServerStats, Zk};
 use quorate_doors::{Doors, RequestLimits, consul, native};
 use quorate_journal::{self as journal, ExpectedOwner, OpenError, RecoveryReport};
-use quorate_pipeline::channel::noop_waker;
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::layout::Stage;
 use quorate_pipeline::message::{EdgeIn, Proposals, ReadItem, Reads};
@@ -346,8 +346,8 @@ impl Process {
     pub fn on_event<P: Ports>(&mut self, now: Nanos, io_event: IoEvent, ports: &mut P) {
         match io_event {
             IoEvent::Disk(event) => {
+                self.wake(&[if quorate_storage::Storage::owns(&event) { Stage::Storage } else { Stage::Store }]);
                 self.core.stages(None).on_disk(now, event, ports);
-                self.wake(&[Stage::Store]);
             }
             IoEvent::Net(io_event) => with_event(io_event, |event| {
                 let edge_index = self.edge_for(&event);

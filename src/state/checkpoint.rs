@@ -7,7 +7,7 @@
 //!
 //! Start with [`CheckpointIndex`], which describes the newest checkpoint. [`CheckpointWriter`] writes the next checkpoint, and
 //! [`CheckpointOpener`] loads a checkpoint into tables. `memory` evicts and loads leaves, `repair` replaces damaged leaves, and
-//! `delta` transfers a checkpoint to a peer.
+//! `delta` transfers a checkpoint to a peer. These types never touch a table that is in use; [`SavedTables`] does that for them.
 
 mod checkpoint_index;
 mod delta;
@@ -17,16 +17,18 @@ mod memory;
 mod open;
 mod repair;
 mod runs;
+mod saved_tables;
 mod stream;
 #[cfg(test)]
 mod tests;
 mod write;
 
-pub use checkpoint_index::CheckpointIndex;
+pub use checkpoint_index::{CheckpointIndex, IndexedLeaf};
 pub use delta::{DeltaReceiver, DeltaSender, ReceiveStep, SnapshotConverter};
-pub use memory::{EvictionCursor, LeafLoader, Preloader};
+pub use memory::{ColdLeaves, LeafLoader, LoadedLeaves, Preloader};
 pub use open::{CheckpointOpener, LeafMode, OpenedCheckpoint};
-pub use repair::SuspectLeaf;
+pub use repair::{RepairRequest, RepairResponder};
+pub use saved_tables::{ChangedLeaves, CheckpointStart, FoundLeaves, SavedTables, TableReplaced};
 pub use write::{CheckpointWriter, WriteStep};
 
 pub use crate::location::{CorruptionError, Location, PartId};

@@ -41,6 +41,7 @@ pub use leaf_requests::{LeafPrefetcher, ScanRange};
 pub(crate) use load::InnerNodeBuilder;
 pub use load::{Builder, OutOfOrder};
 pub use page::Key;
+pub(crate) use page::PAGE_MAX;
 use page::{PageView, Put};
 use page_pool::PagePool;
 pub(crate) use paging::SavedLeaf;

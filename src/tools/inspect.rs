@@ -8,8 +8,8 @@ use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{ClusterId, Index, Member};
 use quorate_journal::superblock::{self, CopyError};
 use quorate_journal::{ExpectedOwner, OpenError, Params, RecoveryPlan, Slot, SlotState, Superblock, examine, snapshot};
-use quorate_pipeline::{checkpoints, snapshot_files};
 use quorate_runtime::{DataDir, FileDisk};
+use quorate_storage::snapshot_files;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -40,7 +40,7 @@ fn describe_checkpoint(disk: &mut impl BlockingDisk, cluster: ClusterId, index: 
     let Some((base, Some(root))) = files.find_map(|file| snapshot_files::read_info(disk, cluster, file).ok()) else {
         return true;
     };
-    let load_result = checkpoints::load(base, &root, |file, offset, buf| disk.read(file, offset, buf));
+    let load_result = quorate_storage::load(base, &root, |file, offset, buf| disk.read(file, offset, buf));
     let verdict =
         load_result.as_ref().map_or_else(|error| format!("it cannot be loaded: {error}"), |_| "intact".into());
     let (extents, bytes) = (root.extents.len(), root.total_bytes());

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 pub use cost::Cost;
 use net::FakeNet;
+use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::ports::{CloseReason, Datagrams, Listener, NetEvent};
 use quorate_base::{
     BootCount, Chain, ChangeOutcome, ClusterId, ConnId, Epoch, Identity, Index, MemberChange, Nanos, NodeId, Origin,
@@ -21,7 +22,6 @@ use quorate_doors::{Doors, RequestLimits, WeakView, consul, native, zk};
 use quorate_journal::message::Base;
 use quorate_journal::{BatchBuilder, flag};
 use quorate_pipeline::apply::{Apply, ApplyChannels};
-use quorate_pipeline::channel::{Rx, Tx, channel};
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::message::{ApplyIn, ApplyOut, EdgeIn, EdgeOut, Proposals, Reads};
 use quorate_realms::Machine;
@@ -124,7 +124,8 @@ impl World {
         // The apply stage needs a pair of channels for each lower edge id, too.
         let mut edges: Vec<_> = (0..origin.edge_id()).map(|_| (channel(1024).0, channel(1).1)).collect();
         edges.push((apply_output, apply_reads));
-        let apply_channels = ApplyChannels { order: (apply_to_order, apply_input), edges };
+        let apply_channels =
+            ApplyChannels { order: (apply_to_order, apply_input), storage: (channel(4096).0, channel(1).1), edges };
 
         let mut world = World {
             edge: Edge::new(origin, limits, ConnectionLimits::default(), doors, edge_channels),

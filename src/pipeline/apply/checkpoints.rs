@@ -1,73 +1,161 @@
-//! Starts checkpoints, and runs a bounded amount of checkpoint, transfer and paging work in each turn of the apply stage.
+//! The apply stage's part of checkpoints and backups. It measures the state, ends a generation when the storage stage asks for
+//! that, and hands over the changed leaves.
 
-use quorate_base::Nanos;
+use quorate_base::Index;
+use quorate_journal::{Batch, flag};
+use quorate_state::checkpoint::SavedTables;
+use quorate_state::snapshot::SizeCalculator;
+use quorate_storage::CheckpointConfig;
+use quorate_storage::message::{StateEvent, StateProgress};
 
 use super::Apply;
-use crate::checkpoints::{CheckpointConfig, Checkpointer};
-use crate::message::ApplyOut;
+use crate::message::{FrozenState, ResultSlot};
+
+/// How many times the state is measured while the log grows by `CheckpointLimits::log_allowance_bytes`. While memory is low, it is
+/// measured after every batch.
+const SAMPLES_PER_ALLOWANCE: u64 = 64;
+
+#[derive(Default)]
+pub(super) struct Checkpoints {
+    pub saved_tables: SavedTables,
+    /// If set, a checkpoint begins once a batch after this index is applied.
+    pub begin_after: Option<Index>,
+    /// Whether the next batch waits for `StateRequest::Continue`.
+    pub awaits_continue: bool,
+    /// See `StateRequest::DirtyLimit`.
+    pub dirty_limit: Option<u64>,
+    /// The bytes of batches that were applied since the newest checkpoint began or was loaded.
+    pub log_bytes: u64,
+    /// The last measurement of the state.
+    pub progress: StateProgress,
+    pub is_progress_unsent: bool,
+    replay: Replay,
+}
+
+/// Tracks the startup replay of the log that follows the checkpoint.
+#[derive(Debug, Default)]
+struct Replay {
+    last_index: Index,
+    /// The bytes of log replayed since the last checkpoint. If they exceed both `threshold_bytes` and a quarter of the state's
+    /// size, the replay ends with a new checkpoint.
+    replayed_bytes: u64,
+    threshold_bytes: u64,
+}
 
 impl Apply {
     /// Configures checkpoints. Call this before the first turn.
     pub fn set_checkpoints(&mut self, config: CheckpointConfig) {
-        self.checkpointer = Checkpointer::new(&config);
         self.checkpoint_config = config;
     }
 
-    /// Whether committed batches that were in the log at startup have yet to be applied.
-    pub(super) fn is_replaying(&self) -> bool {
-        self.applied < self.replay.last_index && !self.can_serve_local_reads()
+    /// Sets `last_index`, the end of this node's log at startup. A node that replays more than `threshold_bytes`, and more than a
+    /// quarter of the state's size, then writes a checkpoint. Otherwise a node that crashes repeatedly would replay the same log
+    /// at each startup.
+    pub fn set_replay_target(&mut self, last_index: Index, threshold_bytes: u64) {
+        self.checkpoints.replay = Replay { last_index, replayed_bytes: 0, threshold_bytes };
     }
 
-    /// Whether checkpoint work must wait for the log replay at startup. Replay takes priority unless memory is low, because
-    /// clients wait for startup but not for a checkpoint.
-    fn defers_checkpoints(&self) -> bool {
-        self.is_replaying() && !self.checkpointer.has_memory_pressure() && !self.needs_index()
-    }
-
-    /// When the next checkpoint may begin.
-    fn checkpoint_begins_at(&self) -> Nanos {
-        let begin_time = self.checkpointer.next_start_time(self.applied);
-        let can_begin = || self.is_serving() && !self.transfers.is_receiving() && !self.defers_checkpoints();
-        if begin_time < Nanos::MAX && self.is_between_batches() && can_begin() { begin_time } else { Nanos::MAX }
-    }
-
-    pub(super) fn begin_checkpoint(&mut self) {
-        if self.checkpoint_begins_at() <= self.now {
-            self.checkpointer.begin(self.now, self.last_applied, &mut self.machine);
-            self.notify_order(ApplyOut::CheckpointStarted { index: self.last_applied.index });
+    /// Whether this batch ends the replay, and the replay was long enough that a checkpoint pays off after a few restarts.
+    fn ends_long_replay(&mut self, batch: &Batch) -> bool {
+        let replay = &mut self.checkpoints.replay;
+        if batch.index() > replay.last_index {
+            return false;
         }
+        let batch_bytes = batch.block().padded().len() as u64;
+        replay.replayed_bytes = if batch.has_flag(flag::SNAPSHOT) { 0 } else { replay.replayed_bytes + batch_bytes };
+        batch.index() == replay.last_index
+            && replay.replayed_bytes > replay.threshold_bytes.max(self.machine.update_size_estimate() / 4)
     }
 
-    /// Whether dirty leaves use so much memory that the next batch must wait for a checkpoint to write them out.
-    pub(super) fn is_write_stalled(&self) -> bool {
-        self.checkpointer.should_stall_writes() && self.is_between_batches()
+    fn has_replayed(&self) -> bool {
+        self.applied >= self.checkpoints.replay.last_index || self.can_serve_local_reads()
     }
 
-    /// Runs a bounded amount of checkpoint, load, transfer and paging work. Returns the time of the next poll.
-    pub(super) fn poll_checkpoints(&mut self, has_pending_commands: bool) -> Nanos {
-        if self.is_halted {
-            return Nanos::MAX;
+    /// Accounts for an applied batch, and begins a checkpoint after it if one is due.
+    pub(super) fn checkpoint_after(&mut self, batch: &Batch) {
+        let (batch_bytes, config) = (batch.block().padded().len() as u64, &self.checkpoint_config);
+        let Checkpoints { log_bytes, progress, .. } = &mut self.checkpoints;
+        *log_bytes += batch_bytes;
+        config.volume.log_bytes.add(batch_bytes);
+        if progress.is_memory_low
+            || *log_bytes - progress.log_bytes >= config.limits.log_allowance_bytes / SAMPLES_PER_ALLOWANCE
+        {
+            self.measure_state();
+        }
+        if self.ends_long_replay(batch) || batch.has_flag(flag::SNAPSHOT) {
+            self.send_to_storage(StateEvent::CheckpointRequested { index: batch.index() });
+            self.checkpoints.awaits_continue = true;
         }
         self.begin_checkpoint();
-        let has_work = |apply: &Apply| apply.checkpointer.has_work() && !apply.defers_checkpoints();
-        for _ in 0..self.checkpointer.steps_per_turn(has_pending_commands).max(self.needs_index().into()) {
-            if has_work(self)
-                && let Some(event) = self.checkpointer.step(self.now, &mut self.machine, &mut self.paging.pager)
-            {
-                self.notify_order(event);
-                break;
-            }
-        }
-        let is_loading = self.step_load();
-        let deadline = self.poll_transfers().min(self.poll_paging());
-        if is_loading || has_work(self) { self.now } else { self.checkpoint_begins_at().min(deadline) }
     }
 
-    /// Passes a completed page file read to the component that issued it.
-    pub(super) fn on_pages_read(&mut self, request_id: u64, bytes: &[u8]) {
-        if !self.on_leaves_read(request_id, bytes) {
-            self.on_loader_read(request_id, bytes);
-            self.on_transfer_read(request_id, bytes);
+    pub(super) fn measure_state(&mut self) {
+        let (dirty, CheckpointConfig { limits, volume, .. }) = (self.machine.dirty_stats(), &self.checkpoint_config);
+        volume.checkpoints.changed_leaves.set(dirty.leaves);
+        volume.checkpoints.changed_bytes.set(dirty.bytes);
+        self.checkpoints.progress = StateProgress {
+            log_bytes: self.checkpoints.log_bytes,
+            dirty,
+            table_size: self.machine.table_size(),
+            is_memory_low: !limits.fits_in_memory(self.machine.size().1)
+                || (limits.memory_used)() > limits.memory_budget / 8 * 7,
+            has_replayed: self.has_replayed(),
+        };
+        self.checkpoints.is_progress_unsent = true;
+    }
+
+    /// Begins the requested checkpoint, if that is possible now.
+    pub(super) fn begin_checkpoint(&mut self) {
+        if self.checkpoints.begin_after.is_some_and(|index| self.applied > index)
+            && self.is_between_batches()
+            && self.is_serving()
+        {
+            self.machine.flush();
+            let start = self.checkpoints.saved_tables.begin_checkpoint(&mut *self.machine);
+            self.send_to_storage(StateEvent::CheckpointBegun(self.last_applied, Box::new(start)));
+            self.checkpoints.begin_after = None;
+            self.checkpoints.log_bytes = 0;
+            self.measure_state();
+        }
+    }
+
+    /// Whether the next batch must wait for the storage stage.
+    pub(super) fn is_write_stalled(&self) -> bool {
+        let Checkpoints { progress, dirty_limit, begin_after, awaits_continue, .. } = &self.checkpoints;
+        let is_over_limit = progress.is_memory_low && dirty_limit.is_some_and(|limit| progress.dirty.bytes >= limit);
+        // A checkpoint that cannot begin yet needs the next batch.
+        *awaits_continue || is_over_limit && begin_after.is_none() && self.is_between_batches()
+    }
+
+    /// Sends the newest measurement and the next changed leaves to the storage stage. Returns true if more leaves can follow now.
+    pub(super) fn poll_checkpoints(&mut self) -> bool {
+        self.begin_checkpoint();
+        if self.checkpoints.progress.has_replayed != self.has_replayed() {
+            self.measure_state();
+        }
+        if self.checkpoints.is_progress_unsent && self.channels.storage.0.flush() {
+            self.checkpoints.is_progress_unsent = false;
+            self.send_to_storage(StateEvent::Progress(self.checkpoints.progress));
+        }
+        let (saved_tables, machine) = (&mut self.checkpoints.saved_tables, self.machine.unshared_mut());
+        if saved_tables.can_collect(machine) {
+            self.channels.storage.0.send_or_queue(StateEvent::Changed(saved_tables.collect(machine)));
+        }
+        saved_tables.can_collect(machine)
+    }
+
+    /// Freezes the state for each pending backup. A backup includes at least everything up to the commit index known at startup.
+    pub(super) fn freeze_for_backups(&mut self) {
+        self.pending_backups.retain(ResultSlot::is_awaited);
+        if self.pending_backups.is_empty()
+            || !(self.is_between_batches() && self.is_serving() && self.can_serve_local_reads())
+        {
+            return;
+        }
+        let base = self.last_applied;
+        for result_slot in self.pending_backups.drain(..) {
+            let [encoder, sizing_encoder] = [(); 2].map(|()| self.machine.freeze(base.index));
+            result_slot.put(FrozenState { base, encoder, size_calculator: SizeCalculator::new(sizing_encoder) });
         }
     }
 }

@@ -19,12 +19,12 @@ impl Apply {
     /// Describes the work in progress.
     pub fn describe_progress(&self) -> String {
         format!(
-            "applied {}, {} batches queued, stateless {}, loading {:?}, saving {:?}, halted {}",
+            "applied {}, {} batches queued, stateless {}, paused {}, stalled {}, halted {}",
             self.applied,
             self.queue.len(),
             self.is_stateless,
-            self.loader.as_ref().map(|loader| loader.base.index),
-            self.checkpointer.active_index(),
+            self.is_paused,
+            self.is_write_stalled(),
             self.is_halted
         )
     }

@@ -1,17 +1,18 @@
-//! Keeps the state within its memory budget. Evicts leaves that were not used recently, and reloads them before a command or
-//! query needs them.
+//! Keeps the state within its memory budget. Evicts leaves that were not used recently, and asks the storage stage for them
+//! before a command or query needs them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
-use quorate_base::{Index, Nanos, NodeId};
+use quorate_base::Index;
 use quorate_realms::Machine;
-use quorate_state::checkpoint::{EvictionCursor, Preloader};
+use quorate_state::checkpoint::ColdLeaves;
+use quorate_state::table::LeafRequest;
 use quorate_state::{Command, PrefetchSet};
+use quorate_storage::message::StateEvent;
 
 use super::Apply;
-use crate::checkpoints::{LeafRepairer, Pager, Waiter};
-use crate::message::{ApplyError, ApplyOut, ReadItem, Reads};
+use crate::message::{ApplyError, ReadItem, Reads};
 
 /// The stage stops prefetching leaves for queued batches after this many batches in a row have needed no evicted leaf.
 const PREFETCH_IDLE_BATCHES: u64 = 32;
@@ -20,23 +21,60 @@ const PREFETCH_QUERIES: usize = 64;
 /// The maximum number of queries that are set aside while their leaf is loaded. Beyond this limit, a query that needs an evicted
 /// leaf blocks the queries behind it.
 const PARKED_QUERIES_MAX: usize = 4096;
-/// The maximum bytes of repaired leaves that are kept for read views, not counting the newest leaf.
-const REPAIRED_BYTES_MAX: usize = 4 << 20;
+/// Prefetching for queued batches pauses while this many leaves are requested.
+const REQUESTED_LEAVES_MAX: usize = 1024;
 /// The number of inner nodes that eviction visits per turn is the excess over the memory budget, in bytes, divided by this
 /// constant.
 const EXCESS_BYTES_PER_NODE: u64 = 32 << 10;
 const EVICTION_NODES_MIN: u64 = 8;
 const EVICTION_NODES_MAX: u64 = 512;
 /// A turn stops evicting after this many leaves. Evicting them takes about a third of a millisecond.
-const EVICTIONS_PER_TURN: u64 = 1024;
+const EVICTIONS_PER_TURN: usize = 1024;
 /// Eviction pauses after this many sweeps over all leaves have evicted nothing, because only dirty leaves can then remain. The
 /// first sweep may be partial, and the second clears every recently-used mark.
 const IDLE_SWEEPS_MAX: u8 = 3;
 
+/// An operation that is blocked on leaves. At most one command and one query are blocked at a time.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Waiter {
+    Command,
+    Query,
+}
+
+/// The leaves that were requested from the storage stage and have not arrived.
+#[derive(Default)]
+struct LeafRequests {
+    offsets: BTreeSet<u64>,
+    /// The offsets of the leaves that each `Waiter` is blocked on.
+    awaited_offsets: [BTreeSet<u64>; 2],
+    /// The fields of the next `StateEvent::Want`.
+    unsent: PrefetchSet,
+    unsent_urgent: PrefetchSet,
+}
+
+impl LeafRequests {
+    fn is_blocked(&self, waiter: Waiter) -> bool {
+        !self.awaited_offsets[waiter as usize].is_empty()
+    }
+
+    /// Requests leaves that will be needed soon.
+    fn prefetch(&mut self, leaves: &[LeafRequest]) {
+        self.unsent.extend(leaves.iter().filter(|leaf| self.offsets.insert(leaf.offset())));
+    }
+
+    /// Requests these leaves ahead of all others. `waiter`, if given, is blocked until they are loaded.
+    fn request_urgent(&mut self, waiter: Option<Waiter>, leaves: &[LeafRequest]) {
+        self.prefetch(leaves);
+        self.unsent_urgent.extend(leaves);
+        if let Some(waiter) = waiter {
+            self.awaited_offsets[waiter as usize].extend(leaves.iter().map(LeafRequest::offset));
+        }
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Paging {
-    pub pager: Pager,
-    repairer: LeafRepairer,
+    requests: LeafRequests,
     /// Whether commands and queries must check for their leaves first, because some leaves are evicted or soon will be.
     is_active: bool,
     prefetch: PrefetchSet,
@@ -50,7 +88,8 @@ pub(super) struct Paging {
     parked_count: usize,
     /// Parked reads whose leaf has been loaded. They are served before the next command, which might change that leaf.
     pub resumed_reads: Vec<Reads>,
-    eviction_cursor: EvictionCursor,
+    /// Whether the storage stage has yet to answer a `StateEvent::Cold`.
+    is_evicting: bool,
     /// The number of sweeps left before eviction pauses.
     remaining_sweeps: u8,
     has_warned_about_memory: bool,
@@ -60,6 +99,17 @@ impl Paging {
     /// Restarts the eviction sweeps, because more leaves may have become evictable.
     pub fn resume_eviction(&mut self) {
         self.remaining_sweeps = IDLE_SWEEPS_MAX;
+    }
+
+    /// Resumes the operations that wait for the leaves at these offsets.
+    pub fn on_loaded(&mut self, offsets: &[u64]) {
+        for offset in offsets {
+            if self.requests.offsets.remove(offset) {
+                self.requests.awaited_offsets.iter_mut().for_each(|awaited_offsets| _ = awaited_offsets.remove(offset));
+                self.resume_reads(*offset);
+            }
+        }
+        self.resume_eviction();
     }
 
     fn resume_reads(&mut self, offset: u64) {
@@ -97,15 +147,12 @@ impl Apply {
             self.paging.resume_reads(offset);
         }
         self.paging = Paging { resumed_reads: std::mem::take(&mut self.paging.resumed_reads), ..Paging::default() };
-        self.checkpointer.update_dirty_stats(&self.machine);
-        self.paging.pager.preloader =
-            Some((self.now.plus(self.checkpoint_config.limits.preload_delay), Preloader::new()));
         self.paging.resume_eviction();
-        self.publish_paging_metrics();
+        self.update_paging_status();
     }
 
     pub(super) fn awaits_leaves(&self, waiter: Waiter) -> bool {
-        self.paging.pager.is_blocked(waiter)
+        self.paging.requests.is_blocked(waiter)
     }
 
     /// Applies a command if all leaves that it needs are in memory. Returns `None` if the command must wait.
@@ -113,15 +160,15 @@ impl Apply {
         if !self.paging.is_active {
             return Some(apply(self));
         }
-        let Paging { pager, prefetch, resumed_reads, last_miss_index, .. } = &mut self.paging;
-        if pager.is_blocked(Waiter::Command) || !resumed_reads.is_empty() && !self.machine.is_partially_applied() {
+        let Paging { requests, prefetch, resumed_reads, last_miss_index, .. } = &mut self.paging;
+        if requests.is_blocked(Waiter::Command) || !resumed_reads.is_empty() && !self.machine.is_partially_applied() {
             return None;
         }
         prefetch.clear();
         let is_exact = self.machine.request_leaves(command, prefetch);
         if !prefetch.is_empty() {
             *last_miss_index = self.applied.max(*last_miss_index);
-            pager.request_urgent(Some(Waiter::Command), prefetch);
+            requests.request_urgent(Some(Waiter::Command), prefetch);
             return None;
         }
         let loads_before = self.machine.read_cache_len();
@@ -137,10 +184,10 @@ impl Apply {
     /// Requests the evicted leaves that the query at position `index` of `reads` needs, and returns whether the query can run
     /// now.
     pub(super) fn prepare_query(&mut self, reads: &Reads, index: usize) -> Readiness {
-        let Paging { pager, prefetch, parked_reads, parked_count, is_active: true, .. } = &mut self.paging else {
+        let Paging { requests, prefetch, parked_reads, parked_count, is_active: true, .. } = &mut self.paging else {
             return Readiness::Ready;
         };
-        if pager.is_blocked(Waiter::Query) {
+        if requests.is_blocked(Waiter::Query) {
             return Readiness::Blocked;
         }
         prefetch.clear();
@@ -149,13 +196,13 @@ impl Apply {
             [] => return Readiness::Ready,
             // An evicted leaf cannot change, so the read returns the same result later as it would now.
             [leaf] if is_single_key && *parked_count < PARKED_QUERIES_MAX => {
-                pager.request_urgent(None, prefetch);
+                requests.request_urgent(None, prefetch);
                 let read = (reads.edge_id, reads.items[index], reads.query(index).to_vec());
                 parked_reads.entry(leaf.offset()).or_default().push(read);
                 *parked_count += 1;
                 return Readiness::Parked;
             }
-            _ => pager.request_urgent(Some(Waiter::Query), prefetch),
+            _ => requests.request_urgent(Some(Waiter::Query), prefetch),
         }
         prefetch.clear();
         for later_index in (index + 1..reads.items.len()).take(PREFETCH_QUERIES) {
@@ -163,116 +210,55 @@ impl Apply {
                 request_query_leaves(&self.machine, reads, later_index, prefetch);
             }
         }
-        pager.prefetch(prefetch);
+        requests.prefetch(prefetch);
         Readiness::Blocked
     }
 
-    /// Handles a completed disk read. Returns false if it was not a read of leaves.
-    pub(super) fn on_leaves_read(&mut self, request_id: u64, bytes: &[u8]) -> bool {
-        let leaf_count = self.paging.pager.on_read(&mut *self.machine, request_id, bytes);
-        if leaf_count > 0 {
-            self.checkpoint_config.volume.checkpoints.leaf_reads.add(leaf_count as u64);
-            self.on_leaves_loaded();
-        }
-        leaf_count > 0
-    }
-
-    fn on_leaves_loaded(&mut self) {
-        while let Some(offset) = self.paging.pager.completed_offsets.pop() {
-            self.paging.resume_reads(offset);
-        }
-        self.paging.resume_eviction();
-        self.paging.repairer.wake();
-        self.checkpointer.wake();
-    }
-
-    /// Serves a peer's request for the records of a leaf that is damaged on the peer's disk.
-    pub(super) fn on_leaf_request(&mut self, to: NodeId, offset: u64, request: &[u8]) {
-        let (checkpoint_index, loader) = (&self.checkpointer.checkpoint_index, &mut self.paging.pager.loader);
-        if let Some(bytes) = checkpoint_index.serve_repair(&mut *self.machine, loader, request) {
-            self.notify_order(ApplyOut::LeafResponse { to, offset, bytes });
-        }
-    }
-
-    pub(super) fn on_leaf_response(&mut self, from: NodeId, offset: u64, bytes: &[u8]) {
-        let Paging { pager, repairer, .. } = &mut self.paging;
-        let checkpoint_index = &self.checkpointer.checkpoint_index;
-        let Some(leaf) = repairer.on_response(checkpoint_index, pager, &mut *self.machine, offset, bytes) else {
-            return;
-        };
-        tracing::info!(%from, "a damaged page was repaired with the records of a peer");
-        self.checkpoint_config.volume.checkpoints.repaired_leaves.add(1);
-        let mut damage = self.checkpoint_config.volume.damage();
-        while damage.repaired.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > REPAIRED_BYTES_MAX {
-            damage.repaired.pop_back();
-        }
-        damage.repaired.push_front((leaf, bytes.to_vec()));
-        drop(damage);
-        self.on_leaves_loaded();
-    }
-
-    /// Whether eviction or a repair is waiting for the checkpoint index, which is built lazily after startup.
-    pub(super) fn needs_index(&self) -> bool {
-        let checkpoint_index = &self.checkpointer.checkpoint_index;
-        !checkpoint_index.has_index()
-            && (checkpoint_index.is_searching() || self.checkpoint_config.limits.excess_bytes() > 0)
-    }
-
-    /// Issues disk reads for leaves, and does some repair and eviction work. Returns the time of the next poll.
-    pub(super) fn poll_paging(&mut self) -> Nanos {
-        let Some(root) = self.checkpointer.root.clone().filter(|_| self.checkpoint_config.reader.is_some()) else {
-            self.publish_paging_metrics();
-            return Nanos::MAX;
-        };
-        self.machine.unshared_mut().clear_read_cache();
-        let mut deadline =
-            self.poll_repair().min(if self.prefetch_next_batch() | self.evict() { self.now } else { Nanos::MAX });
-        // Do not preload during replay. The replay gets all disk bandwidth, because clients are waiting for it.
-        let (is_replaying, pager) = (self.is_replaying(), &mut self.paging.pager);
-        pager.preloader.take_if(|_| self.checkpointer.is_memory_low() || self.machine.evicted_count() == 0);
-        let preload_at =
-            pager.preloader.as_ref().filter(|_| !is_replaying).map_or(Nanos::MAX, |(start_time, _)| *start_time);
-        let should_preload = preload_at <= self.now;
-        if !should_preload || pager.prepare_preload(&self.checkpointer.checkpoint_index) {
-            deadline = deadline.min(preload_at);
-        }
-        let request_ids = &mut self.request_ids;
-        while let Some(read) = pager
-            .next_read(&root, request_ids)
-            .or_else(|| should_preload.then(|| pager.next_preload_read(&root, request_ids))?)
+    /// Restarts the node if a client waits for a damaged leaf that no peer has supplied.
+    pub(super) fn on_repair_overdue(&mut self, offset: u64) {
+        let Paging { requests, parked_reads, .. } = &self.paging;
+        if requests.awaited_offsets.iter().any(|offsets| offsets.contains(&offset))
+            || parked_reads.contains_key(&offset)
         {
-            self.has_notified_order = true;
-            self.channels.order.0.send_or_queue(ApplyOut::Store(read));
+            if let Some(reader) = &self.checkpoint_config.reader {
+                reader.restart(&ApplyError::DamagedLeaf.to_string());
+            }
+            self.halt(ApplyError::DamagedLeaf);
         }
-        if !pager.completed_offsets.is_empty() {
-            self.on_leaves_loaded();
-            deadline = self.now;
-        }
-        self.publish_paging_metrics();
-        deadline
     }
 
-    fn publish_paging_metrics(&mut self) {
+    /// Sends this turn's requests for leaves, and looks for leaves to evict. Returns true if more work is ready.
+    pub(super) fn poll_paging(&mut self) -> bool {
+        if self.paging.is_active {
+            self.machine.unshared_mut().clear_read_cache();
+        }
+        let has_more_work = self.prefetch_next_batch() | self.find_cold_leaves();
+        let LeafRequests { unsent, unsent_urgent, .. } = &mut self.paging.requests;
+        if !unsent.is_empty() || !unsent_urgent.is_empty() {
+            let (leaves, urgent) = (std::mem::take(unsent), std::mem::take(unsent_urgent));
+            self.send_to_storage(StateEvent::Want { leaves, urgent });
+        }
+        self.update_paging_status();
+        has_more_work
+    }
+
+    fn update_paging_status(&mut self) {
         let (volume, evicted_count) = (&self.checkpoint_config.volume, self.machine.evicted_count());
-        self.paging.is_active = evicted_count > 0 || self.checkpointer.is_memory_low();
+        self.paging.is_active = evicted_count > 0 || self.checkpoints.progress.is_memory_low;
         volume.checkpoints.disk_only_leaves.set(evicted_count);
-        volume.is_receiving.set(self.transfers.is_receiving().into());
         volume.checkpoints.memory_used_bytes.set((self.checkpoint_config.limits.memory_used)());
         volume.checkpoints.blocking_reads.set(volume.blocking_reads.load(Ordering::Relaxed));
-        if volume.checkpoints.damaged_leaves.read() != self.paging.repairer.corrupt_count() {
-            let locations = self.checkpointer.root.as_ref().map(|root| self.paging.repairer.corrupt_locations(root));
-            volume.damage().locations = locations.unwrap_or_default();
-            volume.checkpoints.damaged_leaves.set(self.paging.repairer.corrupt_count());
-        }
     }
 
     /// Prefetches the leaves of one more queued batch while earlier batches are applied. Returns false if no batch was
     /// prefetched.
     fn prefetch_next_batch(&mut self) -> bool {
-        let Paging { pager, prefetch, prefetched_index, last_miss_index, is_active, .. } = &mut self.paging;
+        let Paging { requests, prefetch, prefetched_index, last_miss_index, is_active, .. } = &mut self.paging;
         let queue_position = prefetched_index.0.saturating_sub(self.applied.0) as usize;
         let expects_misses = *is_active && self.applied.0 <= last_miss_index.0 + PREFETCH_IDLE_BATCHES;
-        let Some(batch) = self.queue.get(queue_position).filter(|_| expects_misses && pager.can_prefetch()) else {
+        let Some(batch) =
+            self.queue.get(queue_position).filter(|_| expects_misses && requests.offsets.len() < REQUESTED_LEAVES_MAX)
+        else {
             return false;
         };
         prefetch.clear();
@@ -281,63 +267,35 @@ impl Apply {
         if !prefetch.is_empty() {
             *last_miss_index = batch.index();
         }
-        pager.prefetch(prefetch);
+        requests.prefetch(prefetch);
         *prefetched_index = batch.index();
         true
     }
 
-    /// Advances the repair of damaged leaves. Returns the time of the next poll.
-    fn poll_repair(&mut self) -> Nanos {
-        let Paging { pager, repairer, parked_reads, .. } = &mut self.paging;
-        let checkpoint_index = &mut self.checkpointer.checkpoint_index;
-        if repairer.is_idle(checkpoint_index, pager) {
-            return Nanos::MAX;
-        }
-        let deadline = repairer.turn(self.now, checkpoint_index, pager, &mut *self.machine, |offset, request| {
-            self.has_notified_order = true;
-            self.channels.order.0.send_or_queue(ApplyOut::LeafRequest { offset, request });
-        });
-        self.checkpointer.on_repair_progress();
-        let cutoff = Nanos(self.now.0.saturating_sub(self.checkpoint_config.limits.repair_timeout.0));
-        if repairer
-            .corrupt_before(cutoff)
-            .any(|offset| pager.has_waiter_for(offset) || parked_reads.contains_key(&offset))
-        {
-            if let Some(reader) = &self.checkpoint_config.reader {
-                reader.restart(&ApplyError::DamagedLeaf.to_string());
-            }
-            self.halt(ApplyError::DamagedLeaf);
-        }
-        deadline
-    }
-
-    /// Evicts a bounded number of leaves if memory use exceeds the budget. Returns true if eviction should continue.
-    fn evict(&mut self) -> bool {
-        let (limits, evicted_before) = (self.checkpoint_config.limits, self.machine.evicted_count());
-        if limits.excess_bytes() == 0
-            || self.paging.remaining_sweeps == 0
-            || !self.checkpointer.checkpoint_index.has_index()
-        {
+    /// If memory use exceeds the budget, sends candidates for eviction to the storage stage, which knows their places on disk.
+    /// Returns true if the search should continue in the next turn.
+    fn find_cold_leaves(&mut self) -> bool {
+        let (limits, paging) = (&self.checkpoint_config.limits, &mut self.paging);
+        let (excess_bytes, mut cold) = (limits.excess_bytes(), ColdLeaves::default());
+        if excess_bytes == 0 || paging.is_evicting || paging.remaining_sweeps == 0 {
             return false;
         }
-        self.touch_awaited_leaves();
-        for _ in 0..(limits.excess_bytes() / EXCESS_BYTES_PER_NODE).clamp(EVICTION_NODES_MIN, EVICTION_NODES_MAX) {
+        for _ in 0..(excess_bytes / EXCESS_BYTES_PER_NODE).clamp(EVICTION_NODES_MIN, EVICTION_NODES_MAX) {
             // Stop at the end of a sweep, so that one call never visits a leaf twice.
-            let is_sweep_done =
-                self.checkpointer.checkpoint_index.evict(&mut self.paging.eviction_cursor, &mut *self.machine);
-            self.paging.remaining_sweeps -= u8::from(is_sweep_done);
-            let evicted_count = self.machine.evicted_count() - evicted_before;
-            if is_sweep_done || limits.excess_bytes() == 0 || evicted_count >= EVICTIONS_PER_TURN {
+            let is_sweep_done = self.checkpoints.saved_tables.find_cold(self.machine.unshared_mut(), &mut cold);
+            paging.remaining_sweeps -= u8::from(is_sweep_done);
+            if is_sweep_done || cold.bytes >= excess_bytes || cold.count() >= EVICTIONS_PER_TURN {
                 break;
             }
         }
-        let evicted_leaves = self.machine.evicted_count() - evicted_before;
-        self.checkpoint_config.volume.checkpoints.evicted_leaves.add(evicted_leaves);
-        if evicted_leaves > 0 {
-            self.paging.resume_eviction();
-        } else if self.paging.remaining_sweeps == 0
+        paging.is_evicting = cold.count() > 0;
+        if paging.is_evicting {
+            self.send_to_storage(StateEvent::Cold(cold));
+            return false;
+        }
+        if paging.remaining_sweeps == 0
             && limits.memory_budget > 0
-            && !std::mem::replace(&mut self.paging.has_warned_about_memory, true)
+            && !std::mem::replace(&mut paging.has_warned_about_memory, true)
         {
             tracing::warn!(
                 "this node needs more than its memory budget, even with all unchanged pages evicted; compact the history, or \
@@ -345,6 +303,19 @@ impl Apply {
             );
         }
         true
+    }
+
+    pub(super) fn evict(&mut self, cold: &ColdLeaves) {
+        let evicted_before = self.machine.evicted_count();
+        self.touch_awaited_leaves();
+        self.checkpoints.saved_tables.evict(&mut *self.machine, cold);
+        let evicted_count = self.machine.evicted_count() - evicted_before;
+        self.checkpoint_config.volume.checkpoints.evicted_leaves.add(evicted_count);
+        self.paging.is_evicting = false;
+        if evicted_count > 0 {
+            self.paging.is_active = true;
+            self.paging.resume_eviction();
+        }
     }
 
     /// Marks the leaves of the next command and query as recently used. Otherwise loading one of these leaves could evict

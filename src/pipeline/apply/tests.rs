@@ -1,8 +1,8 @@
 //! Tests the apply stage in isolation. The harness holds the other end of each channel.
 
+use quorate_base::channel::channel;
 use quorate_base::{Chain, ClusterId, Epoch};
 use quorate_journal::BatchBuilder;
-use quorate_journal::pages::Root;
 use quorate_realms::kv::ops::{Op, Put, WRITE, Write};
 use quorate_realms::tree::acl::{self, AuthIdSet};
 use quorate_realms::tree::jute::Write as _;
@@ -12,14 +12,13 @@ use quorate_realms::{Progress, QueryBudget, core};
 use quorate_state::RealmId;
 
 use super::*;
-use crate::channel::channel;
-use crate::checkpoints::LoadError;
 use crate::message::{KeepAlives, ReadItem};
 
 struct Harness {
     apply: Apply,
     order: (Tx<ApplyIn>, Rx<ApplyOut>),
     edge: (Tx<Reads>, Rx<EdgeOut>),
+    storage: (Tx<StateRequest>, Rx<StateEvent>),
     last_index: Index,
     next_sequence: u64,
 }
@@ -54,9 +53,21 @@ impl Harness {
         let (to_order, order_rx) = channel(16);
         let (reads, edge_in) = channel(16);
         let (edge_out, edge_rx) = channel(64);
-        let channels = ApplyChannels { order: (to_order, from_order), edges: vec![(edge_out, edge_in)] };
+        let ((requests, from_storage), (to_storage, events)) = (channel(16), channel(64));
+        let channels = ApplyChannels {
+            order: (to_order, from_order),
+            storage: (to_storage, from_storage),
+            edges: vec![(edge_out, edge_in)],
+        };
         let apply = Apply::new(Machine::new(), node, BootCount(1), Base::default(), 1024, channels);
-        Harness { apply, order: (to_apply, order_rx), edge: (reads, edge_rx), last_index: Index(0), next_sequence: 1 }
+        Harness {
+            apply,
+            order: (to_apply, order_rx),
+            edge: (reads, edge_rx),
+            storage: (requests, events),
+            last_index: Index(0),
+            next_sequence: 1,
+        }
     }
 
     /// Commits one batch of tree commands, each given as (kind, session, payload).
@@ -351,11 +362,9 @@ fn session_timeout_restarts_when_a_keep_alive_arrives() {
 fn message_to_the_order_stage_requests_another_turn() {
     let mut harness = Harness::new();
     assert!(!harness.apply.turn(Nanos(0)).has_more_work);
-    let base = Base { index: Index(5), ..Base::default() };
-    let root = Root { index: base.index, extent_bytes: 4096, extents: Vec::new(), manifest: Vec::new() };
-    harness.order.0.send(ApplyIn::Load { base, root: root.into(), is_local: false });
+    harness.storage.0.send(StateRequest::Pause(Base::default()));
     assert!(harness.apply.turn(Nanos(0)).has_more_work);
-    assert!(matches!(harness.order.1.try_recv(), Some(ApplyOut::LoadFailed { error: LoadError::Damaged(_), .. })));
+    assert!(matches!(harness.order.1.try_recv(), Some(ApplyOut::Loaded { is_replaced: false, .. })));
     assert!(!harness.apply.turn(Nanos(0)).has_more_work);
 }
 
@@ -437,22 +446,12 @@ fn a_long_replay_ends_with_a_checkpoint() {
         harness.apply.set_replay_target(Index(2), threshold);
         (0..2).for_each(|index| harness.put(index * 100..index * 100 + 100));
         harness.apply.turn(Nanos(1));
-        assert_eq!((harness.apply.applied(), harness.apply.checkpointer.active_index()), (Index(2), expected));
+        let request = std::iter::from_fn(|| harness.storage.1.try_recv()).find_map(|event| match event {
+            StateEvent::CheckpointRequested { index } => Some(index),
+            _ => None,
+        });
+        assert_eq!((harness.apply.applied(), request), (Index(2), expected));
     }
-}
-
-#[test]
-fn a_checkpoint_is_deferred_until_replay_ends() {
-    let mut harness = Harness::new();
-    harness.apply.set_replay_target(Index(3), u64::MAX);
-    harness.apply.set_min_read_index(Index(3));
-    harness.seal(1, BatchBuilder::default(), flag::SNAPSHOT, Nanos(0));
-    (0..2).for_each(|index| harness.put(index * 1000..index * 1000 + 1000));
-    while harness.apply.applied() < Index(3) {
-        assert_eq!(harness.apply.checkpointer.active_index(), None);
-        harness.apply.turn(Nanos(1));
-    }
-    assert_eq!(harness.apply.checkpointer.active_index(), Some(Index(3)));
 }
 
 #[test]
@@ -517,6 +516,7 @@ fn replacing_the_state_closes_the_views() {
     let mut harness = Harness::new();
     let view = next_view(&mut harness).unwrap();
     assert!(next_view(&mut harness).is_none() && view.acquire().is_some(), "an idle turn keeps the view open");
-    harness.apply.set_state(Machine::new(), None);
+    harness.storage.0.send(StateRequest::Replace(None));
+    harness.apply.execute_state_requests();
     assert!(view.acquire().is_none());
 }

@@ -25,9 +25,9 @@ fn stages_get_their_own_threads_as_the_cores_increase() {
     for (cores, expected) in [
         (1, "node"),
         (2, "edge on CPU 1, core on CPU 0"),
-        (4, "2 edges on CPUs 2 3, order on CPU 1, apply on CPU 0"),
-        (8, "5 edges on CPUs 3 4 5 6 7, order on CPU 1, store on CPU 2, apply on CPU 0"),
-        (16, "10 edges on CPUs 3 4 5 6 7 8 9 10 11 12, order on CPU 1, store on CPU 2, apply on CPU 0"),
+        (4, "2 edges on CPUs 2 3, order on CPU 1, apply on CPU 0, storage"),
+        (8, "5 edges on CPUs 3 4 5 6 7, order on CPU 1, store on CPU 2, apply on CPU 0, storage"),
+        (16, "10 edges on CPUs 3 4 5 6 7 8 9 10 11 12, order on CPU 1, store on CPU 2, apply on CPU 0, storage"),
     ] {
         assert_eq!(default_layout(&Topology::uniform(cores)), expected);
     }
@@ -35,8 +35,8 @@ fn stages_get_their_own_threads_as_the_cores_increase() {
 
 #[test]
 fn apply_and_order_get_whole_cores_from_eight_cpus_on() {
-    assert_eq!(default_layout(&machine(2, 2, 2, 2)), "2 edges on CPUs 2 3, order on CPU 1, apply on CPU 0");
-    let expected = "3 edges on CPUs 3 6 7, order on CPU 1, store on CPU 2, apply on CPU 0";
+    assert_eq!(default_layout(&machine(2, 2, 2, 2)), "2 edges on CPUs 2 3, order on CPU 1, apply on CPU 0, storage");
+    let expected = "3 edges on CPUs 3 6 7, order on CPU 1, store on CPU 2, apply on CPU 0, storage";
     assert_eq!(default_layout(&machine(4, 2, 4, 4)), expected);
 }
 
@@ -45,13 +45,16 @@ fn apply_and_order_use_the_performance_cores_of_a_hybrid_processor() {
     // The two performance cores have two adjacent CPUs each. The efficiency cores have one.
     let mut topology = Topology::uniform(8);
     topology.cpus[..4].iter_mut().for_each(|cpu| cpu.core = cpu.id / 2);
-    assert_eq!(default_layout(&topology), "3 edges on CPUs 5 6 7, order on CPU 2, store on CPU 4, apply on CPU 0");
+    assert_eq!(
+        default_layout(&topology),
+        "3 edges on CPUs 5 6 7, order on CPU 2, store on CPU 4, apply on CPU 0, storage"
+    );
 }
 
 #[test]
 fn apply_and_order_share_a_cache_within_the_mask() {
     let topology = masked(machine(32, 2, 8, 32), &[7, 8, 9, 16]);
-    assert_eq!(default_layout(&topology), "2 edges on CPUs 7 16, order on CPU 9, apply on CPU 8");
+    assert_eq!(default_layout(&topology), "2 edges on CPUs 7 16, order on CPU 9, apply on CPU 8, storage");
 }
 
 #[test]
@@ -59,15 +62,15 @@ fn a_second_numa_node_is_used_only_on_request() {
     let topology = masked(machine(8, 1, 4, 4), &[1, 2, 4, 5, 6]);
     assert_eq!(default_layout(&topology), "edge on CPU 6, order on CPU 5, apply on CPU 4");
     let loops = layout(5, &topology, PinPolicy::Auto);
-    assert_eq!(describe(&loops), "3 edges on CPUs 6 1 2, order on CPU 5, apply on CPU 4");
+    assert_eq!(describe(&loops), "3 edges on CPUs 6 1 2, order on CPU 5, apply on CPU 4, storage");
 }
 
 #[test]
 fn a_node_that_shares_its_cpus_is_not_pinned() {
     let host = machine(32, 2, 8, 32);
-    assert_eq!(default_layout(&Topology { quota: Some(4), ..host.clone() }), "2 edges, order, apply");
-    assert_eq!(describe(&layout(4, &host, PinPolicy::Auto)), "2 edges, order, apply");
-    assert_eq!(describe(&layout(8, &Topology::uniform(2), PinPolicy::Auto)), "5 edges, order, store, apply");
+    assert_eq!(default_layout(&Topology { quota: Some(4), ..host.clone() }), "2 edges, order, apply, storage");
+    assert_eq!(describe(&layout(4, &host, PinPolicy::Auto)), "2 edges, order, apply, storage");
+    assert_eq!(describe(&layout(8, &Topology::uniform(2), PinPolicy::Auto)), "5 edges, order, store, apply, storage");
 }
 
 #[test]
@@ -79,10 +82,10 @@ fn every_stage_is_placed_within_any_mask() {
         let (topology, cores) = (masked(host, &mask), rng.between(1, 100) as usize);
         for pin in [PinPolicy::Auto, PinPolicy::Yes] {
             let loops = layout(cores, &topology, pin);
-            for stage in [Stage::Order, Stage::Store, Stage::Peer, Stage::Apply] {
+            for stage in [Stage::Order, Stage::Store, Stage::Peer, Stage::Apply, Stage::Storage] {
                 assert_eq!(loops.iter().filter(|spec| spec.runs(stage)).count(), 1);
             }
-            assert!(loops.len() <= cores && (1..=EDGES_MAX).contains(&edge_count(&loops)));
+            assert!(loops.len() <= cores + 1 && (1..=EDGES_MAX).contains(&edge_count(&loops)));
             let cpus = Vec::from_iter(loops.iter().filter_map(|spec| spec.cpu));
             assert!(cpus.iter().all(|cpu| mask.contains(cpu)), "{}", describe(&loops));
             assert!(cores > topology.cpus.len() || BTreeSet::from_iter(&cpus).len() == cpus.len());

@@ -1,12 +1,12 @@
 //! Feeds committed batches to the apply stage, from memory or, after a restart or a long lag, from disk.
 
+use quorate_base::channel::Tx;
 use quorate_base::{Index, Nanos, PAGE};
 use quorate_journal::message::StoreIn;
 use quorate_journal::{Batch, flag};
 use quorate_replica::log::Log;
 
 use super::{APPLY_REQUEST_ID, Order};
-use crate::channel::Tx;
 use crate::message::ApplyIn;
 
 /// The maximum number of log reads in flight for the apply stage. Together they cover half of `OrderLimits::read_ahead_bytes`.

@@ -4,18 +4,20 @@
 use std::sync::Arc;
 
 use quorate_base::Nanos;
+use quorate_storage::volume::VolumeStats;
 
 use super::Order;
 use crate::message::{ApplyIn, DiskStatus};
-use crate::volume::VolumeStats;
 
 /// Compares the size of the state with the disk space of this node and, on the leader, of a majority.
 #[derive(Debug, Default)]
 pub struct SpaceMonitor {
     /// Disk space, as measured by the runtime.
     pub volume: Arc<VolumeStats>,
-    /// Whether the file system is full, although the data directory has not reached its limit.
-    pub is_disk_full: bool,
+    /// Whether the file system had no space for the last segment of the log.
+    pub lacks_segment_space: bool,
+    /// Whether the file system had no space for the last checkpoint.
+    pub lacks_checkpoint_space: bool,
     /// Whether the log has run out of spare segments.
     pub is_log_full: bool,
     /// The leader transfers leadership if the log is still full at this time.
@@ -31,6 +33,11 @@ pub struct SpaceMonitor {
 impl SpaceMonitor {
     pub fn new() -> SpaceMonitor {
         SpaceMonitor { volume: VolumeStats::unlimited(), quorum_capacity: u64::MAX, ..SpaceMonitor::default() }
+    }
+
+    /// Whether the file system is full, although the data directory has not reached its limit.
+    fn is_disk_full(&self) -> bool {
+        self.lacks_segment_space || self.lacks_checkpoint_space
     }
 
     pub fn set_log_full(&mut self, now: Nanos, is_log_full: bool) {
@@ -60,7 +67,7 @@ impl SpaceMonitor {
     /// The bytes of state that this disk can hold. The result is 0 only if a write has run out of space, in which case only
     /// another write can show whether space is available again. Otherwise the result is at least 1.
     pub fn capacity(&self) -> u64 {
-        if self.is_disk_full { 0 } else { self.volume.state_max().max(1) }
+        if self.is_disk_full() { 0 } else { self.volume.state_max().max(1) }
     }
 
     /// How long to wait after a snapshot has run out of space. The delay is several times the estimated duration of a snapshot.
@@ -122,7 +129,7 @@ impl Order {
             state_bytes: self.disk_space.state_size,
             state_bytes_max: self.replica.capacity(),
             rejects_writes: self.disk_space.rejects_writes && self.replica.is_leader(),
-            is_full: self.disk_space.is_disk_full,
+            is_full: self.disk_space.is_disk_full(),
         }
     }
 }

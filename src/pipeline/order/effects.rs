@@ -7,6 +7,7 @@ use quorate_base::{Epoch, Fingerprint, Index, MemberId, Nanos, NodeId};
 use quorate_journal::message::StoreIn;
 use quorate_observe::SharedHistogram;
 use quorate_replica::{Effect, Msg};
+use quorate_storage::message::StorageIn;
 
 use crate::message::{ApplyIn, EdgeOut};
 use crate::order::digests::DigestVerdict;
@@ -76,24 +77,14 @@ impl Order {
                 }
                 Effect::ReadFailed { id } => self.reads.on_failed(id),
                 Effect::ReceiveDelta(base) => self.begin_receiving(base),
-                Effect::DeltaPart(bytes) => self.send_to_apply(ApplyIn::DeltaPart(bytes)),
-                Effect::LoadSnapshot(base) => {
-                    let root = self.transfers.sealed_root.take().expect("the store reports a root before its seal");
-                    self.end_receiving(base.index);
-                    self.snapshots.add(root.clone());
-                    self.apply_feed.is_loading = true;
-                    self.send_to_apply(ApplyIn::Load { base, root, is_local: false });
-                }
+                Effect::DeltaPart(bytes) => self.send_to_storage(StorageIn::DeltaPart(bytes)),
+                Effect::LoadSnapshot(base) => self.load_received(base),
                 Effect::Rebased { base, obsolete } => self.snapshots.on_rebased(base, obsolete),
                 Effect::RemoveSnapshot(index) => {
                     self.snapshots.remove(index);
-                    self.send_to_store(StoreIn::SnapshotRemove { index });
+                    self.send_to_storage(StorageIn::RemoveRoot(index));
                 }
-                Effect::DiscardSnapshot(index) => {
-                    self.end_receiving(index);
-                    self.snapshots.remove(index);
-                    self.send_to_store(StoreIn::SnapshotDiscard { index });
-                }
+                Effect::DiscardSnapshot(index) => self.discard_received(index),
                 Effect::LookUpKeys { members } => self.send_to_peer(PeerIn::LookUpKeys(members)),
                 Effect::Disconnect(id) => self.send_to_peer(PeerIn::Disconnect(id)),
                 Effect::Log(message) => tracing::warn!(node = %self.replica.node_id(), "{message}"),
@@ -177,7 +168,7 @@ impl Order {
         if self.snapshots.is_due(&self.limits)
             && let Some(newer_than) = self.snapshots.request_checkpoint_once()
         {
-            self.send_to_apply(ApplyIn::Checkpoint { newer_than });
+            self.send_to_storage(StorageIn::Checkpoint { newer_than });
         }
         let (lagging_floor, transfer_floor) = self.snapshots.compaction_floors(&self.limits);
         self.replica.set_retention_floors(lagging_floor, transfer_floor);
@@ -202,7 +193,7 @@ impl Order {
     pub(super) fn recycle(&mut self, base: Index) {
         while let Some((new_base, obsolete)) = self.snapshots.complete_rebase(base) {
             self.send_to_store(StoreIn::Recycle { below: new_base.index.next() });
-            obsolete.into_iter().for_each(|index| self.send_to_store(StoreIn::SnapshotRemove { index }));
+            obsolete.into_iter().for_each(|index| self.send_to_storage(StorageIn::RemoveRoot(index)));
         }
     }
 

@@ -1,10 +1,9 @@
 //! Graceful shutdown, in which the node transfers leadership and writes a final checkpoint.
 
 use quorate_base::{Index, Nanos};
-use quorate_journal::message::StoreIn;
+use quorate_storage::message::StorageIn;
 
 use super::Order;
-use crate::message::ApplyIn;
 
 /// How long a shutdown waits for the leadership transfer.
 const TRANSFER_TIMEOUT: Nanos = Nanos(1_000_000_000);
@@ -24,8 +23,8 @@ impl Order {
         let checkpoint_target = Some(self.applied()).filter(|applied| is_large && *applied > self.snapshots.newest());
         self.shutdown = Some(Shutdown { started_at: now, checkpoint_target });
         if let Some(index) = checkpoint_target {
-            self.send_to_store(StoreIn::Unthrottle { index: None });
-            self.send_to_apply(ApplyIn::Checkpoint { newer_than: index.prev() });
+            self.send_to_storage(StorageIn::Unthrottle);
+            self.send_to_storage(StorageIn::Checkpoint { newer_than: index.prev() });
         }
         if self.replica.is_leader()
             && let Some(transferee) = self.replica.best_transferee()

@@ -25,7 +25,7 @@ pub struct SnapshotTracker {
     log_positions: VecDeque<(Index, u64)>,
     /// Leader only: whether a snapshot was proposed and has neither completed nor failed.
     pub is_requested: bool,
-    /// Whether a checkpoint was requested from the apply stage and has not started yet.
+    /// Whether a checkpoint was requested from the storage stage and has not started yet.
     is_checkpoint_requested: bool,
     /// The earliest time to propose the next snapshot, used to back off after a failure.
     pub not_before: Nanos,

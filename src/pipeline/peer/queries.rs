@@ -14,6 +14,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use quorate_base::channel::{Rx, Tx};
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, NodeId};
 use quorate_observe::AuditEvent;
@@ -23,7 +24,6 @@ use super::auth::RESPONSE_MAGIC;
 use super::dir_key::{DirKey, verify_signature};
 use super::secrets::{Nonce, Secrets};
 use super::{Inbound, Peers};
-use crate::channel::{Rx, Tx};
 
 /// Sent instead of a hello to request the member list.
 pub const MEMBERS_QUERY: &[u8] = b"quorate:who";

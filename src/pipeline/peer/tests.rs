@@ -1,12 +1,12 @@
 //! Tests the stage with a network that only records calls.
 
+use quorate_base::channel::channel;
 use quorate_base::ports::{Datagrams, Listener};
 use quorate_base::{Epoch, Identity, Incarnation, Index, Member, Membership, Role};
 use quorate_replica::Hello;
 
 use super::queries::MEMBERS_QUERY;
 use super::*;
-use crate::channel::channel;
 
 #[derive(Default)]
 struct FakeNet {

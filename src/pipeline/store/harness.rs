@@ -1,13 +1,12 @@
 //! Runs the store stage on an in-memory disk, for the tests of this crate and of the tools.
 
-use quorate_base::ports::File;
+use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::{BootCount, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId};
 use quorate_journal::message::{HardState, StoreIn, StoreOut};
 use quorate_journal::test_disk::TestDisk;
 use quorate_journal::{Batch, BatchBuilder, ExpectedOwner, OpenedJournal, Params, RecoveryReport, flag, format, open};
 
 use super::Store;
-use crate::channel::{Rx, Tx, channel};
 
 pub const CLUSTER: ClusterId = ClusterId(0xc1);
 
@@ -54,14 +53,14 @@ impl Harness {
     }
 
     pub fn open(mut disk: TestDisk, params: &Params) -> (Harness, RecoveryReport) {
-        let OpenedJournal { hard_state, log, snapshots, report, .. } =
+        let OpenedJournal { hard_state, log, report, .. } =
             open(&mut disk, params, ExpectedOwner::default(), 0).unwrap();
         let last_header = log.slots().last().and_then(|slot| slot.header);
         let chain = last_header.map_or(log.start().chain, |header| header.chain);
         let (next_index, durable) = (log.last_index().next(), log.durable());
         let (tx, store_rx) = channel(64);
         let (store_tx, rx) = channel(64);
-        let store = Store::new(log, snapshots.into_iter().map(File::Snapshot).collect(), store_rx, store_tx);
+        let store = Store::new(log, store_rx, store_tx);
         let now = Nanos(1);
         (Harness { store, disk, tx, rx, hard_state, now, outputs: Vec::new(), durable, chain, next_index }, report)
     }

@@ -6,8 +6,6 @@ use quorate_base::ports::{Disk, File};
 use quorate_base::{Block, Index};
 use quorate_journal::Write;
 
-use super::{pages, roots};
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {
     /// A write of a batch's body or frame, or of the state frame that opens a segment. `fence` distinguishes batches with the
@@ -22,9 +20,6 @@ pub enum Op {
     Repair(Index),
     CreateSegment,
     Fetch(u64),
-    /// An operation on a root file of the checkpoint at this index.
-    Root(Index, roots::Step),
-    Pages(pages::Step),
 }
 
 #[derive(Debug, Default)]
@@ -77,14 +72,6 @@ impl DiskOps {
 
     pub fn create(&mut self, op: Op, file: File, len: u64, disk: &mut impl Disk) {
         disk.create(self.allocate_token(op), file, len);
-    }
-
-    pub fn truncate(&mut self, op: Op, file: File, len: u64, disk: &mut impl Disk) {
-        disk.truncate(self.allocate_token(op), file, len);
-    }
-
-    pub fn remove(&mut self, op: Op, file: File, disk: &mut impl Disk) {
-        disk.remove(self.allocate_token(op), file);
     }
 
     fn any(&self, predicate: impl Fn(Op) -> bool) -> bool {

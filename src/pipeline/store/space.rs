@@ -42,7 +42,7 @@ impl Store {
             self.space.has_reported_log_full = is_full;
             self.outbox.push_back(StoreOut::LogFull(is_full));
         }
-        let is_disk_full = self.space.retry_at.is_some() || self.root_files.is_disk_full();
+        let is_disk_full = self.space.retry_at.is_some();
         if is_disk_full != self.space.has_reported_disk_full {
             self.space.has_reported_disk_full = is_disk_full;
             self.outbox.push_back(StoreOut::DiskFull(is_disk_full));

@@ -8,7 +8,6 @@ mod space;
 use quorate_base::ports::File;
 use quorate_base::{Chain, Membership};
 use quorate_journal::message::{Base, HardState};
-use quorate_journal::pages::Root;
 use quorate_journal::test_disk::{DiskRequest, TestDisk};
 use quorate_journal::{ExpectedOwner, Params};
 
@@ -289,93 +288,6 @@ fn closing_the_store_writes_the_watermark() {
     corrupt_body(&mut harness, Index(3), 100);
     let (mut harness, report) = harness.reopen();
     assert_eq!((harness.find_damage(), report.truncation), (vec![Index(3)], None));
-}
-
-/// Starts a checkpoint without extents, whose root has a manifest of this size.
-fn write_root(harness: &mut Harness, index: Index, manifest_bytes: usize) {
-    harness.tx.send(StoreIn::CheckpointBegin { index, total_bytes: 0, log_allowance_bytes: None, parent: None });
-    let base = Base { index, ..Base::default() };
-    harness.tx.send(StoreIn::CheckpointRoot { base, extents: Vec::new(), manifest: vec![1; manifest_bytes] });
-    harness.turn();
-}
-
-fn read_root(disk: &mut TestDisk, index: Index) -> Option<Root> {
-    let mut data = Vec::new();
-    quorate_journal::snapshot::read_verified(disk, CLUSTER, index, |bytes| data.extend_from_slice(bytes)).ok()?;
-    Root::decode(&data)
-}
-
-fn seal_result(harness: &Harness) -> Option<bool> {
-    harness.outputs.iter().find_map(|out| match out {
-        StoreOut::SnapshotSealed { verified, .. } => Some(*verified),
-        _ => None,
-    })
-}
-
-#[test]
-fn a_root_is_read_back_before_it_is_sealed() {
-    let mut harness = Harness::format(Params::tiny());
-    for attempt in 0..2 {
-        // The second attempt finds the first attempt's file.
-        write_root(&mut harness, Index(7), 16_000);
-        harness.settle();
-        assert_eq!(seal_result(&harness), Some(true), "attempt {attempt}");
-        assert_eq!(read_root(&mut harness.disk, Index(7)).unwrap().manifest, [1; 16_000]);
-        harness.outputs.clear();
-    }
-    for offset in [5, 9000, 16384 + 3] {
-        let mut corrupted = harness.disk.clone();
-        corrupted.files.get_mut(&File::Snapshot(Index(7))).unwrap()[offset] ^= 1;
-        assert_eq!(read_root(&mut corrupted, Index(7)), None);
-    }
-    harness.execute(StoreIn::SnapshotRemove { index: Index(7) });
-    assert!(!harness.disk.files.contains_key(&File::Snapshot(Index(7))));
-    // A shorter root reuses the file and truncates it.
-    write_root(&mut harness, Index(9), 100);
-    harness.complete(0);
-    assert_eq!(harness.disk.files[&File::Snapshot(Index(9))].len(), 16384 + 4096, "the old file is reused");
-    harness.settle();
-    assert_eq!(seal_result(&harness), Some(true));
-    assert!(read_root(&mut harness.disk, Index(9)).is_some());
-}
-
-/// The next root may reuse a removed file, so a late write of the discarded root would corrupt it.
-#[test]
-fn a_discarded_root_is_removed_after_its_write_completes() {
-    let params = Params { segments: 3, ..Params::tiny() };
-    let mut harness = Harness::format(params);
-    write_root(&mut harness, Index(7), 100);
-    harness.complete(0);
-    harness.tx.send(StoreIn::SnapshotRemove { index: Index(7) });
-    harness.turn();
-    assert!(matches!(harness.disk.in_flight[..], [(_, DiskRequest::Write { .. })]));
-    harness.complete(0);
-    assert!(matches!(harness.disk.in_flight[..], [(_, DiskRequest::Remove { .. })]));
-    harness.settle();
-    assert!(!harness.disk.files.contains_key(&File::Snapshot(Index(7))));
-}
-
-/// Checks that the store keeps appending to the log when there is no disk space for a checkpoint.
-#[test]
-fn full_disk_fails_the_snapshot_but_not_the_log() {
-    let mut harness = Harness::format(Params::tiny());
-    harness.append_durably(1, 100);
-    harness.disk.capacity = Some(0);
-    write_root(&mut harness, Index(1), 100);
-    harness.append_durably(1, 100);
-    assert_eq!((seal_result(&harness), has_failed(&harness), harness.durable), (Some(false), false, Index(2)));
-}
-
-#[test]
-fn a_corrupt_root_is_detected() {
-    let params = Params { segments: 3, ..Params::tiny() };
-    let mut harness = Harness::format(params);
-    write_root(&mut harness, Index(7), 8000);
-    (0..2).for_each(|_| harness.complete(0));
-    harness.disk.files.get_mut(&File::Snapshot(Index(7))).unwrap()[100] ^= 1;
-    harness.settle();
-    assert_eq!(seal_result(&harness), Some(false));
-    assert_eq!(read_root(&mut harness.disk, Index(7)), None);
 }
 
 /// Several short epochs may each append a batch before any of them completes a snapshot. Checks that the store writes these

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_base::Nanos;
-use quorate_pipeline::channel::{ChannelWaker, Rx, Tx};
+use quorate_base::channel::{ChannelWaker, Rx, Tx};
 use quorate_pipeline::message::{AdminRequest, AdminResponse, Status};
 use tokio::time;
 

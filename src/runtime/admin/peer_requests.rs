@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use quorate_base::ConnId;
-use quorate_pipeline::channel::{ChannelWaker, Rx, Tx, channel_with_waker};
+use quorate_base::channel::{ChannelWaker, Rx, Tx, channel_with_waker};
 use quorate_pipeline::peer::{self, AdminQuery};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;

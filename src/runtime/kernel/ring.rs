@@ -260,7 +260,7 @@ mod tests {
     use std::os::unix::net::UnixStream;
     use std::time::{Duration, Instant};
 
-    use quorate_pipeline::channel::ChannelWaker;
+    use quorate_base::channel::ChannelWaker;
 
     use super::*;
 

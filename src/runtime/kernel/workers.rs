@@ -7,7 +7,7 @@ use std::slice;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
-use quorate_pipeline::channel::ChannelWaker;
+use quorate_base::channel::ChannelWaker;
 use rustix::io::{Errno, pread, pwrite, pwritev};
 
 use super::{Completion, Request, RequestKind};

@@ -5,12 +5,12 @@ use std::io;
 use std::sync::Arc;
 
 use quorate_base::Origin;
+use quorate_base::channel::{ChannelWaker, noop_waker};
 use quorate_base::ports::Listener;
 use quorate_doors::{Host, Servers};
 use quorate_journal::Params;
 use quorate_observe::LoopCounters;
 use quorate_pipeline::account::MemoryAccount;
-use quorate_pipeline::channel::{ChannelWaker, noop_waker};
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::layout::{self, Endpoint, Stage};
 use quorate_pipeline::loop_stages::LoopStages;
@@ -208,7 +208,7 @@ impl<'a> Node<'a> {
                 |_| spec.runs(Stage::Edge),
                 |socket| socket.try_clone(),
             )?,
-            dir: spec.runs(Stage::Store).then(|| self.dir.clone()),
+            dir: (spec.runs(Stage::Store) || spec.runs(Stage::Storage)).then(|| self.dir.clone()),
             counters: self.counters[index].clone(),
             buffer_count: start::buffer_count(runtime, self.config.loops.len()),
             ..LoopSetup::new(self.wakers[index].clone())

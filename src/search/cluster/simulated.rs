@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
+use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::ports::{Listener, Net, NetEvent};
 use quorate_base::{BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Rng, Role};
 use quorate_doors::etcd::{self, Etcd, PasswordWorker};
@@ -17,7 +18,6 @@ use quorate_doors::exchange::MoverChannels;
 use quorate_doors::{Args, Host, NodeSettings, NodeState, Servers, consul, consul_dns, native, zk};
 use quorate_journal::{self as journal, ExpectedOwner, Params};
 use quorate_pipeline::apply::Apply;
-use quorate_pipeline::channel::{Rx, Tx, channel};
 use quorate_pipeline::edge::{ConnectionLimits, Edge};
 use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;

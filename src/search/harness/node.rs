@@ -33,11 +33,12 @@ const JOB_DURATION: Nanos = Nanos(50_000_000);
 /// The `ConnId::generation` that marks connections which the node itself has opened.
 const OUTBOUND_GENERATION: u32 = u32::MAX;
 
-const STAGES: [(Stage, &str); 5] = [
+const STAGES: [(Stage, &str); 6] = [
     (Stage::Edge, "edge"),
     (Stage::Order, "order"),
     (Stage::Store, "store"),
     (Stage::Peer, "peer"),
+    (Stage::Storage, "storage"),
     (Stage::Apply, "apply"),
 ];
 
@@ -253,6 +254,7 @@ impl Node {
         }
         let is_busy = merged_turn.has_more_work
             || self.edge.has_work()
+            || self.core.storage.has_work()
             || self.core.order.has_pending_messages()
             || !(self.ports.completions.is_empty() && self.ports.dials.is_empty())
             || self.ports.sends.iter().any(|(conn, _)| !self.stalled_conns.contains(conn))
@@ -298,7 +300,7 @@ impl Node {
             }
             Stage::Store => {
                 for event in std::mem::take(&mut self.ports.completions) {
-                    self.core.store.on_disk(now, event, &mut self.ports);
+                    self.core.stages(None).on_disk(now, event, &mut self.ports);
                 }
             }
             Stage::Peer => {
@@ -307,7 +309,7 @@ impl Node {
                     self.on_net(NetEvent::Dialled { token, conn, identity: None });
                 }
             }
-            Stage::Order | Stage::Apply => {}
+            Stage::Order | Stage::Storage | Stage::Apply => {}
         }
         self.core.stages(Some(&mut self.edge)).retain(&[stage]).run_round(now, &mut self.ports)
     }

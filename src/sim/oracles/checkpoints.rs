@@ -7,7 +7,6 @@ use anyhow::{Result, anyhow, bail};
 use quorate_base::checksum::hash64;
 use quorate_base::ports::{File, PageReader};
 use quorate_journal::pages::{Root, locate};
-use quorate_pipeline::checkpoints;
 use quorate_pipeline::node::CoreStages;
 use quorate_state::Table;
 
@@ -75,7 +74,7 @@ impl Oracles {
         }
         let Some(root) = root_at(newest_base.index) else { return Ok(()) };
         let load_result =
-            checkpoints::load(newest_base, &root, |file, offset, buf| disk.extent_store.read(file, offset, buf));
+            quorate_storage::load(newest_base, &root, |file, offset, buf| disk.extent_store.read(file, offset, buf));
         let mut machine = load_result.map_err(|error| anyhow!("39: node {node_id}: {error}"))?;
         self.check_digest(node_id, newest_base.index, machine.digest())
     }

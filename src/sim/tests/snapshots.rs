@@ -84,7 +84,7 @@ fn a_node_falls_back_to_the_older_checkpoint_and_builds_on_it() {
     let (mut world, base, newest_index) = world_with_two_snapshots(1);
     let disk = &mut world.machines[NODE_1].disk;
     let [old_root, new_root] = [base, newest_index].map(|index| {
-        let snapshot_info = quorate_pipeline::snapshot_files::read_info(disk, CLUSTER, File::Snapshot(index));
+        let snapshot_info = quorate_storage::snapshot_files::read_info(disk, CLUSTER, File::Snapshot(index));
         snapshot_info.expect("it is sealed").1.expect("it is a checkpoint")
     });
     for extent in new_root.extents.iter().filter(|extent| old_root.extent(extent.number).is_none()) {
@@ -137,8 +137,8 @@ fn a_failed_read_does_not_decide_between_two_files_of_a_snapshot() {
     let copy = disk.contents()[&intact_file].clone();
     disk.contents_mut().insert(damaged_file, copy);
     disk.flip_bit(damaged_file, 100, 3);
-    let scan_result = quorate_pipeline::snapshot_files::scan(&mut FlakyDisk(disk, Some(intact_file)), CLUSTER, &log);
-    let files = scan_result.expect("the disk is readable").files;
+    let scan_result = quorate_storage::snapshot_files::scan(&mut FlakyDisk(disk, Some(intact_file)), CLUSTER, &log);
+    let files = scan_result.expect("the disk is readable").pages.root_files;
     assert_eq!(files.into_iter().rfind(|file| file.snapshot_index() == Some(base)), Some(intact_file));
 }
 

@@ -1,14 +1,14 @@
 //! The in-memory metadata of the newest checkpoint, on which the next checkpoint builds.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::index::decode_record;
 use super::manifest::Manifest;
 use super::repair::DamageSearch;
 use super::runs::{MergeStep, RunMerger};
-use super::{Location, PartId};
+use super::{Location, PartId, split_key};
 use crate::Table;
-use crate::table::{Builder, FIRST_GENERATION, KeyList};
+use crate::table::{Builder, KeyList, LeafRef, LeafRequest};
 
 /// The maximum number of entries that one call of `merge` loads into the in-memory index.
 const MERGES_PER_STEP: usize = 2048;
@@ -27,11 +27,6 @@ pub struct CheckpointIndex {
     /// The undo log of an abandoned checkpoint, as encoded chunks of former `index` entries. Chunks are applied last to first.
     pub(super) undo: Vec<Vec<u8>>,
     pub(super) usage: ExtentUsage,
-    /// The current generation of all tables. If a table's generation differs, a command has replaced that table, and the index no
-    /// longer describes it.
-    pub(super) generation: u32,
-    /// The newest generation on disk for each table. A table that is not listed must be written in full.
-    pub(super) saved_generations: BTreeMap<PartId, u32>,
     /// For each table, the keys that used to be the first key of a leaf. The index entries under these keys may be stale. The
     /// keys are kept until a checkpoint succeeds.
     pub(super) stale_keys: Vec<(PartId, KeyList)>,
@@ -67,6 +62,33 @@ impl CleanerPass {
     pub fn should_move(&self, location: Location, extent_bytes: u64) -> bool {
         let in_filter = |extent: &u64| self.filter[*extent as usize % FILTER_BITS / 64] >> (extent % 64) & 1 == 1;
         location.extents(extent_bytes).filter(in_filter).any(|extent| self.victims.binary_search(&extent).is_ok())
+    }
+}
+
+/// A leaf as the index lists it.
+#[derive(Clone, Debug)]
+pub struct IndexedLeaf {
+    /// The table id and the leaf's first key.
+    pub(super) key: Vec<u8>,
+    pub(super) leaf_ref: LeafRef,
+}
+
+impl IndexedLeaf {
+    pub fn leaf_request(&self) -> LeafRequest {
+        LeafRequest { id: self.table_id(), leaf_ref: self.leaf_ref }
+    }
+
+    /// The leaf's offset in the stream, which identifies the leaf.
+    pub fn offset(&self) -> u64 {
+        self.leaf_ref.location.offset
+    }
+
+    pub(super) fn table_id(&self) -> PartId {
+        split_key(&self.key).0
+    }
+
+    pub fn first_key(&self) -> &[u8] {
+        split_key(&self.key).1
     }
 }
 
@@ -128,7 +150,7 @@ impl CheckpointIndex {
     /// Creates an empty index, for a state that has no checkpoint yet.
     pub fn new(extent_bytes: u64) -> CheckpointIndex {
         let usage = ExtentUsage::new(extent_bytes, Vec::new());
-        CheckpointIndex { usage, generation: FIRST_GENERATION, ..CheckpointIndex::default() }
+        CheckpointIndex { usage, ..CheckpointIndex::default() }
     }
 
     /// The total size of the extents that the newest checkpoint uses.

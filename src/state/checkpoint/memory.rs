@@ -2,43 +2,73 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::Arc;
 
 use super::index::Entry;
-use super::{CheckpointIndex, CorruptionError, LeafReader, PartId, StateParts, split_key};
-use crate::table::{LeafDecoder, LeafRequest, PrefetchSet};
+use super::{CheckpointIndex, CorruptionError, PartId, StateParts, split_key};
+use crate::table::{KeyList, LeafDecoder, LeafImage, LeafRef, LeafRequest, PrefetchSet};
 
 /// The number of index entries that one call of `Preloader::scan_index` visits.
 const ENTRIES_PER_STEP: usize = 4096;
 
-/// Decodes leaves that were read from disk and installs them in their tables.
+/// Verifies and decodes leaves that were read from disk.
 #[derive(Default)]
 pub struct LeafLoader {
-    pub(super) decoder: LeafDecoder,
-    pub(super) key: Vec<u8>,
+    decoder: LeafDecoder,
+    loaded: LoadedLeaves,
 }
 
+/// Verified leaves that are not in their tables yet.
+#[derive(Default)]
+pub struct LoadedLeaves(Vec<(LeafRequest, LeafImage)>);
+
 impl LeafLoader {
-    /// Decodes `leaf` and installs it in its table. `bytes` were read from `offset` in the checkpoint stream, and must cover the
-    /// leaf. The call succeeds even if the table no longer needs the leaf.
-    pub fn load(
-        &mut self,
-        parts: &mut impl StateParts,
-        leaf: LeafRequest,
-        offset: u64,
-        bytes: &[u8],
-    ) -> Result<(), CorruptionError> {
+    /// Decodes `leaf` from `bytes`, which were read from `offset` in the checkpoint stream, and must cover the leaf.
+    pub fn load(&mut self, leaf: LeafRequest, offset: u64, bytes: &[u8]) -> Result<(), CorruptionError> {
         let image = self.decoder.decode(leaf.leaf_ref, leaf.leaf_ref.location.slice(offset, bytes))?;
-        parts.table(leaf.id).install_leaf(leaf.leaf_ref, image, &mut self.key);
+        self.loaded.0.push((leaf, image));
         Ok(())
+    }
+
+    /// Decodes `leaf` from a peer's response. Returns false if the response has other records.
+    pub fn repair(&mut self, leaf: LeafRequest, response: &[u8]) -> bool {
+        let image = self.decoder.decode(leaf.leaf_ref, response).ok();
+        image.map(|image| self.loaded.0.push((leaf, image))).is_some()
+    }
+
+    /// Returns the leaves that were decoded since the last call.
+    pub fn take_loaded(&mut self) -> LoadedLeaves {
+        std::mem::take(&mut self.loaded)
     }
 }
 
-/// The hand of the CLOCK eviction algorithm, which sweeps all leaves in key order.
+impl LoadedLeaves {
+    pub fn size_bytes(&self) -> usize {
+        self.0.iter().map(|(_, image)| image.size()).sum()
+    }
+
+    /// Puts each leaf into its table, unless the table no longer refers to it.
+    pub fn install(self, parts: &mut impl StateParts) {
+        let mut key = Vec::new();
+        for (leaf, image) in self.0 {
+            parts.table(leaf.id).install_leaf(leaf.leaf_ref, image, &mut key);
+        }
+    }
+}
+
+/// Candidates for eviction. `SavedTables` finds them, `CheckpointIndex` locates them, and `SavedTables` then evicts them.
 #[derive(Default)]
-pub struct EvictionCursor {
-    table_position: usize,
-    next_key: Vec<u8>,
+pub struct ColdLeaves {
+    /// The index key of each leaf.
+    pub(super) keys: KeyList,
+    pub(super) leaf_refs: Vec<Option<LeafRef>>,
+    /// The total size of the leaves.
+    pub bytes: u64,
+}
+
+impl ColdLeaves {
+    pub fn count(&self) -> usize {
+        self.keys.len()
+    }
 }
 
 /// Groups all leaves by extent after startup, so that they can be loaded with large sequential reads.
@@ -55,41 +85,15 @@ impl CheckpointIndex {
         self.manifest.parts.iter().filter(|part| part.has_summaries).map(|part| part.id)
     }
 
-    /// Lets the tables read their evicted leaves from the newest checkpoint.
-    pub fn attach(&self, parts: &mut impl StateParts, reader: &Arc<dyn LeafReader>) {
-        self.paged_tables().for_each(|id| parts.table(id).attach(id, reader.clone()));
-    }
-
-    /// The newest generation of this table that is on disk; `None` if the index does not describe the table.
-    pub(super) fn saved_generation(&self, id: PartId, parts: &mut impl StateParts) -> Option<u32> {
-        self.saved_generations.get(&id).copied().filter(|_| parts.table(id).generation() == self.generation)
-    }
-
     /// Whether the index is in memory. Eviction, preloading and repair require it.
     pub fn has_index(&self) -> bool {
         self.pending_load.is_none()
     }
 
-    /// Evicts the unchanged leaves below one inner node that were not used recently, and advances `cursor` past that node.
-    /// Returns true at the end of a full sweep.
-    pub fn evict(&self, cursor: &mut EvictionCursor, parts: &mut impl StateParts) -> bool {
-        let Some(id) = self.paged_tables().nth(cursor.table_position) else {
-            *cursor = EvictionCursor::default();
-            return true;
-        };
-        let (saved_generation, mut index_key) = (self.saved_generation(id, parts), Vec::new());
-        let table = parts.table(id);
-        let next_key = saved_generation.filter(|_| table.is_attached()).and_then(|saved_generation| {
-            table.evict_from(&cursor.next_key, saved_generation, |key| {
-                index_key.clear();
-                index_key.extend_from_slice(&id);
-                key.append_to(&mut index_key);
-                Some(Entry::decode_trusted(self.index.get(&index_key)?).leaf_ref)
-            })
-        });
-        cursor.table_position += usize::from(next_key.is_none());
-        cursor.next_key = next_key.unwrap_or_default();
-        false
+    /// Looks up the place of each leaf on disk. The result is valid until the next checkpoint is committed.
+    pub fn locate(&self, cold: &mut ColdLeaves) {
+        cold.leaf_refs =
+            cold.keys.iter().map(|key| Some(Entry::decode_trusted(self.index.get(key)?).leaf_ref)).collect();
     }
 }
 

@@ -12,7 +12,7 @@ use super::checkpoint_index::ExtentUsage;
 use super::index::{self, Entry, MALFORMED};
 use super::manifest::{Manifest, Part};
 use super::runs::{MergeStep, RunMerger};
-use super::{CheckpointIndex, CorruptionError, PartId, ReadRequest, ReadTag, ReadTask, covering_range};
+use super::{CheckpointIndex, CorruptionError, PartId, ReadRequest, ReadTag, ReadTask, SavedTables, covering_range};
 use crate::snapshot::{HISTORY_TABLE, LoadedPart};
 use crate::table::{Builder, FIRST_GENERATION, InnerNodeBuilder, KEY_MAX, LeafDecoder, LeafRequest, PrefetchSet};
 use crate::{History, Table};
@@ -34,11 +34,12 @@ pub enum LeafMode {
     Load,
 }
 
-/// A checkpoint that is ready for use. Call [`CheckpointIndex::attach`] before reading an evicted leaf.
+/// A checkpoint that is ready for use. Call [`Table::attach`] before reading an evicted leaf.
 pub struct OpenedCheckpoint {
     /// Sorted by realm and table number.
     pub parts: Vec<(u8, u8, LoadedPart)>,
     pub checkpoint: CheckpointIndex,
+    pub saved_tables: SavedTables,
 }
 
 #[derive(Default)]
@@ -182,7 +183,7 @@ impl CheckpointOpener {
         if usage.extents.iter().any(|(_, used)| *used == 0) {
             return Err(CorruptionError::Malformed("it lists an extent that it does not use"));
         }
-        let (mut parts, mut saved_generations) = (Vec::new(), BTreeMap::new());
+        let (mut parts, mut table_ids) = (Vec::new(), Vec::new());
         for (part, table) in self.manifest.parts.iter().zip(self.tables) {
             let [realm, table_number] = part.id;
             if table_number == HISTORY_TABLE {
@@ -192,19 +193,17 @@ impl CheckpointOpener {
                 }
                 parts.push((realm, table_number, LoadedPart::History(history)));
             } else {
-                saved_generations.insert(part.id, FIRST_GENERATION);
+                table_ids.push(part.id);
                 parts.push((realm, table_number, LoadedPart::Table(table)));
             }
         }
         let checkpoint = CheckpointIndex {
             manifest: self.manifest,
             usage,
-            saved_generations,
             pending_load: Some(Box::new((self.runs, Builder::new()))),
-            generation: FIRST_GENERATION + 1,
             ..Default::default()
         };
-        Ok(OpenedCheckpoint { parts, checkpoint })
+        Ok(OpenedCheckpoint { parts, checkpoint, saved_tables: SavedTables::opened(table_ids) })
     }
 }
 

@@ -11,22 +11,17 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use super::index::Entry;
-use super::{CheckpointIndex, LeafLoader, Location, StateParts, split_key};
-use crate::table::{LeafImage, LeafRef, LeafRequest, SavedLeaf};
+use super::{
+    CheckpointIndex, CorruptionError, FoundLeaves, IndexedLeaf, Location, ReadRequest, ReadTag, ReadTask, StateParts,
+    split_key,
+};
+use crate::table::{LeafDecoder, LeafRequest, PAGE_MAX, SavedLeaf};
 use crate::varint;
 
 /// The number of index entries that one step of the search visits.
 const VISITS_PER_STEP: usize = 8192;
 /// An upper bound on the number of records in a leaf.
 const RECORDS_MAX: u64 = 512;
-
-/// A leaf in a damaged extent.
-#[derive(Clone, Debug)]
-pub struct SuspectLeaf {
-    /// The leaf's index key.
-    key: Vec<u8>,
-    leaf_ref: LeafRef,
-}
 
 /// A scan of the index for the leaves in damaged extents.
 #[derive(Default)]
@@ -37,20 +32,7 @@ pub(super) struct DamageSearch {
     next_extents: BTreeSet<u64>,
 }
 
-impl SuspectLeaf {
-    pub fn leaf_request(&self) -> LeafRequest {
-        LeafRequest { id: split_key(&self.key).0, leaf_ref: self.leaf_ref }
-    }
-
-    /// The leaf's offset in the stream, which identifies the leaf.
-    pub fn offset(&self) -> u64 {
-        self.leaf_ref.location.offset
-    }
-
-    pub fn first_key(&self) -> &[u8] {
-        split_key(&self.key).1
-    }
-
+impl IndexedLeaf {
     /// Encodes the request that fetches this leaf from a peer.
     pub fn repair_request(&self) -> Vec<u8> {
         let mut request = Vec::new();
@@ -77,7 +59,7 @@ impl CheckpointIndex {
     }
 
     /// Runs one step of the search for leaves in damaged extents, and appends the leaves that it finds to `suspects`.
-    pub fn search(&mut self, suspects: &mut Vec<SuspectLeaf>) {
+    pub fn search(&mut self, suspects: &mut Vec<IndexedLeaf>) {
         let (search, extent_size) = (&mut self.search, self.usage.extent_bytes);
         if search.extents.is_empty() {
             search.extents = std::mem::take(&mut search.next_extents);
@@ -86,7 +68,7 @@ impl CheckpointIndex {
         for (index, (key, value)) in self.index.ascend(Bound::Excluded(&search.last_key)).enumerate() {
             let leaf_ref = Entry::decode_trusted(value).leaf_ref;
             if leaf_ref.location.extents(extent_size).any(|extent| search.extents.contains(&extent)) {
-                suspects.push(SuspectLeaf { key: key.to_vec(), leaf_ref });
+                suspects.push(IndexedLeaf { key: key.to_vec(), leaf_ref });
             }
             if index == VISITS_PER_STEP {
                 return key.copy_to(&mut search.last_key);
@@ -94,65 +76,98 @@ impl CheckpointIndex {
         }
         search.extents.clear();
     }
+}
 
-    /// Makes the next checkpoint rewrite this leaf. Returns false if the leaf is evicted or a command in progress must finish
-    /// first.
-    pub fn mark_for_rewrite(&self, parts: &mut impl StateParts, suspect: &SuspectLeaf) -> bool {
-        let (id, key) = split_key(&suspect.key);
-        // Wait for the command in progress, because a rollback of that command would undo the mark.
-        if parts.is_busy() && !parts.table(id).is_attached() {
-            return false;
-        }
-        let Some(saved_generation) = self.saved_generation(id, parts) else { return true };
-        match parts.table(id).find_saved(key, suspect.leaf_ref.location, saved_generation) {
-            SavedLeaf::Resident(_) => parts.table(id).mark_for_rewrite(key),
-            SavedLeaf::Evicted(_) => return false,
-            SavedLeaf::Superseded => {}
-        }
-        true
+/// A peer's request for the records of a leaf that is damaged on its disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RepairRequest {
+    records: usize,
+    checksum: u64,
+    /// The table id and the first key.
+    key: Vec<u8>,
+}
+
+impl RepairRequest {
+    pub fn decode(mut bytes: &[u8]) -> Option<RepairRequest> {
+        let records = varint::decode(&mut bytes).filter(|records| *records <= RECORDS_MAX)? as usize;
+        let checksum = u64::from_le_bytes(varint::take_array(&mut bytes)?);
+        (bytes.len() >= 2).then(|| RepairRequest { records, checksum, key: bytes.to_vec() })
     }
 
-    /// Answers a peer's repair request with the encoded leaf, or `None` if this node has no matching records. Tries the current
-    /// state first, then the newest checkpoint. The checkpoint helps if the peer is blocked on a command that has already changed
-    /// these records on this node.
-    ///
-    /// The call makes a few blocking reads.
-    pub fn serve_repair(
-        &self,
-        parts: &mut impl StateParts,
-        loader: &mut LeafLoader,
-        mut request: &[u8],
-    ) -> Option<Vec<u8>> {
-        let records = varint::decode(&mut request).filter(|records| *records <= RECORDS_MAX)? as usize;
-        let checksum = u64::from_le_bytes(varint::take_array(&mut request)?);
-        let (&id, from) = request.split_first_chunk::<2>()?;
-        parts.tables().iter().find(|table| table.0 == id)?;
-        let table = &*parts.table(id);
-        let mut build_response = |images: Vec<LeafImage>| {
-            let candidates = images.iter().flat_map(LeafImage::records).filter(|(key, _)| key.compare(from).is_ge());
-            let (image, mut bytes) = (loader.decoder.pack(&candidates.take(records).collect())?, Vec::new());
-            (image.encode(&mut bytes) == checksum).then_some(bytes)
-        };
-        table.images_from(from, records).and_then(&mut build_response).or_else(|| {
-            let first_entry = self.index.descend(Bound::Included(request)).next();
-            let mut record_count = 0;
-            let later_entries = self.index.ascend(Bound::Excluded(request)).take_while(|(_, value)| {
-                let is_needed = record_count < records;
-                record_count += Entry::decode_trusted(value).leaf_ref.records as usize;
-                is_needed
-            });
-            let entries = first_entry.into_iter().chain(later_entries).filter(|(key, _)| key.starts_with(&id));
-            let images = entries.filter_map(|(_, value)| table.read_saved(Entry::decode_trusted(value).leaf_ref));
-            build_response(images.collect())
-        })
+    /// Finds the leaves of the current state that hold the requested keys.
+    pub fn find_in_state(&self, parts: &mut impl StateParts) -> FoundLeaves {
+        let (id, from) = split_key(&self.key);
+        let has_table = parts.tables().iter().any(|table| table.0 == id);
+        FoundLeaves(if has_table { parts.table(id).find_leaves(from, self.records) } else { Vec::new() })
+    }
+
+    /// Finds the leaves of the newest checkpoint that hold the requested keys. They help if the peer is blocked on a command that
+    /// has already changed these records on this node.
+    pub fn find_in_checkpoint(&self, checkpoint: &CheckpointIndex) -> FoundLeaves {
+        let (id, mut record_count) = (split_key(&self.key).0, 0);
+        let first_entry = checkpoint.index.descend(Bound::Included(&self.key)).next();
+        let later_entries = checkpoint.index.ascend(Bound::Excluded(&self.key)).take_while(|(_, value)| {
+            let is_needed = record_count < self.records;
+            record_count += Entry::decode_trusted(value).leaf_ref.records as usize;
+            is_needed
+        });
+        let entries = first_entry.into_iter().chain(later_entries).filter(|(key, _)| key.starts_with(&id));
+        let leaves = entries.map(|(_, value)| LeafRequest { id, leaf_ref: Entry::decode_trusted(value).leaf_ref });
+        FoundLeaves(leaves.map(SavedLeaf::Evicted).collect())
     }
 }
 
-impl LeafLoader {
-    /// Installs the leaf from a peer's response. Returns true if the response matched `suspect` and the leaf is now in memory.
-    pub fn repair(&mut self, parts: &mut impl StateParts, suspect: &SuspectLeaf, bytes: &[u8]) -> bool {
-        let LeafRequest { id, leaf_ref } = suspect.leaf_request();
-        let image = self.decoder.decode(suspect.leaf_ref, bytes).ok();
-        image.is_some_and(|image| parts.table(id).install_leaf(leaf_ref, image, &mut self.key))
+/// Reads the leaves that were found for a `RepairRequest`, and builds the response.
+pub struct RepairResponder {
+    leaves: Vec<SavedLeaf>,
+    /// The position in `leaves` up to which the reads have started.
+    read_position: usize,
+    decoder: LeafDecoder,
+}
+
+impl RepairResponder {
+    pub fn new(request: &RepairRequest, FoundLeaves(mut leaves): FoundLeaves) -> RepairResponder {
+        // A large record has a leaf of its own, so it cannot be among several requested records. This bounds the reads.
+        let is_large = |leaf: &LeafRequest| leaf.leaf_ref.location.len as usize > 2 * PAGE_MAX;
+        leaves.retain(|leaf| request.records == 1 || !matches!(leaf, SavedLeaf::Evicted(leaf) if is_large(leaf)));
+        RepairResponder { leaves, read_position: 0, decoder: LeafDecoder::default() }
+    }
+
+    /// Whether all reads have completed.
+    pub fn is_ready(&self) -> bool {
+        !self.leaves.iter().any(|leaf| matches!(leaf, SavedLeaf::Evicted(_)))
+    }
+
+    /// Returns the encoded leaf, or `None` if the records differ from the requested ones.
+    pub fn response(&mut self, request: &RepairRequest) -> Option<Vec<u8>> {
+        let images = self
+            .leaves
+            .iter()
+            .filter_map(|leaf| if let SavedLeaf::Resident(image) = leaf { Some(image) } else { None });
+        let from = split_key(&request.key).1;
+        let records = images.flat_map(|image| image.records()).filter(|(key, _)| key.compare(from).is_ge());
+        let (image, mut bytes) = (self.decoder.pack(&records.take(request.records).collect())?, Vec::new());
+        (image.encode(&mut bytes) == request.checksum).then_some(bytes)
+    }
+}
+
+impl ReadTask for RepairResponder {
+    fn next_read(&mut self) -> Option<ReadRequest> {
+        self.leaves.iter().enumerate().skip(self.read_position).find_map(|(position, leaf)| {
+            let SavedLeaf::Evicted(leaf) = leaf else { return None };
+            self.read_position = position + 1;
+            Some(ReadRequest::new(leaf.leaf_ref.location, ReadTag::Leaves(0, position)))
+        })
+    }
+
+    /// Skips a damaged leaf, because the other leaves may hold all requested records.
+    fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError> {
+        if let ReadTag::Leaves(_, position) = read.tag
+            && let SavedLeaf::Evicted(leaf) = self.leaves[position]
+        {
+            self.leaves[position] =
+                self.decoder.decode(leaf.leaf_ref, bytes).map_or(SavedLeaf::Superseded, SavedLeaf::Resident);
+        }
+        Ok(())
     }
 }

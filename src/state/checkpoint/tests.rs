@@ -33,9 +33,9 @@ fn checkpoint_is_isolated_from_later_changes() {
             let failure_rate = *node.rng.pick(&[0.0, 0.0, 0.003, 0.02, 0.1]);
             let evict_rate = *node.rng.pick(&[0.0, 0.3]);
             let is_saved = node.save_with(|node| {
+                let cold = if node.rng.chance(evict_rate) { node.find_cold() } else { ColdLeaves::default() };
                 node.mutate_randomly(5, key_space, remove_rate);
-                let passes = node.rng.chance(evict_rate).into();
-                node.evict(passes);
+                node.saved_tables.evict(&mut node.state, &cold);
                 !node.rng.chance(failure_rate)
             });
             if !is_saved {
@@ -107,19 +107,18 @@ fn corrupt_leaf_is_repaired_from_peer_with_different_layout_and_newer_data() {
     let (suspects, mut loader) = (node.repair(), LeafLoader::default());
     assert!(suspects.len() >= 3);
     peer.put(0, suspects[0].first_key().to_vec(), vec![2; 100]);
-    let mut serve =
-        |suspect: &SuspectLeaf| peer.checkpoint.serve_repair(&mut peer.state, &mut loader, &suspect.repair_request());
-    let responses: Vec<_> = suspects.iter().map(|suspect| serve(suspect).unwrap()).collect();
-    assert!(!loader.repair(&mut node.state, &suspects[0], &responses[1]));
+    let responses: Vec<_> = suspects.iter().map(|suspect| peer.serve_repair(suspect).unwrap()).collect();
+    assert!(!loader.repair(suspects[0].leaf_request(), &responses[1]));
     for (suspect, response) in suspects.iter().zip(responses) {
-        assert!(loader.repair(&mut node.state, suspect, &response));
-        assert!(node.checkpoint.mark_for_rewrite(&mut node.state, suspect));
+        assert!(loader.repair(suspect.leaf_request(), &response));
+        loader.take_loaded().install(&mut node.state);
+        assert!(node.saved_tables.mark_for_rewrite(&mut node.state, suspect));
     }
     node.save();
     assert_eq!(node.checkpoint.damaged_count(), 0);
     assert_eq!(records(&node.saved_state().tables[0]), node.models[0]);
     peer.save();
-    assert_eq!(peer.checkpoint.serve_repair(&mut peer.state, &mut loader, &suspects[0].repair_request()), None);
+    assert_eq!(peer.serve_repair(&suspects[0]), None);
 }
 
 fn corrupt_extent() -> quorate_base::Block {

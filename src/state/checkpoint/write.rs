@@ -18,10 +18,10 @@ use triomphe::Arc;
 
 use super::checkpoint_index::{CheckpointIndex, CleanerPass, ExtentUsage};
 use super::index::{CHUNK_BYTES, Entry, RecordEncoder};
-use super::manifest::{HistoryBlock, Manifest, Part};
+use super::manifest::{HistoryBlock, Manifest};
 use super::stream::Appender;
-use super::{PartId, StateParts, SummaryFn};
-use crate::table::{LeafImage, LeafRef, PREFETCH_KEYS_MAX, PrefetchSet};
+use super::{CheckpointStart, IndexedLeaf, PartId, SummaryFn};
+use crate::table::{LeafImage, LeafRef, PREFETCH_KEYS_MAX};
 use crate::{Table, history};
 
 /// A step ends once it has written this many leaves, or `LEAF_BYTES_PER_STEP` bytes.
@@ -34,8 +34,8 @@ pub enum WriteStep {
     More,
     /// Planning has finished. The value estimates the number of bytes to write.
     Planned(u64),
-    /// The cleaner needs these leaves in memory. If the flag is true, the writer is blocked until one of them is loaded.
-    NeedsLeaves(bool, PrefetchSet),
+    /// The cleaner wants to move these leaves. Pass them to `SavedTables::pin`, and the result to `on_pinned`.
+    Pin(Vec<IndexedLeaf>),
     /// The next extent to write, with its number.
     Extent(u64, Block),
     /// All extents were returned. The checkpoint consists of `manifest` and `extents`, which lists both old and new extents.
@@ -43,21 +43,21 @@ pub enum WriteStep {
         manifest: Vec<u8>,
         extents: Vec<u64>,
     },
-    /// A command has replaced a table before its leaves were collected. The checkpoint must be abandoned.
-    TableReplaced,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Phase {
-    /// Collecting the dirty leaves of the table at this position in `CheckpointWriter::tables`.
-    Collect(usize),
+    /// Waiting for the changed leaves.
+    Collect,
     /// Removing stale index entries. The fields are the position of a key list in `CheckpointIndex::stale_keys`, and the position
     /// of the next key in that list.
     Retire(usize, usize),
-    /// Removing the index entries of tables that are rewritten in full, starting at this position in `CheckpointWriter::tables`.
-    Replace(usize),
+    /// Removing the index entries of tables that are rewritten in full.
+    Replace,
     /// Writing the dirty leaves, then the leaves that the cleaner moves.
     Leaves,
+    /// Waiting for `on_pinned`.
+    Pin,
     Blocks,
     Index,
     #[default]
@@ -68,8 +68,8 @@ enum Phase {
 pub struct CheckpointWriter {
     phase: Phase,
     tables: Vec<(PartId, Option<SummaryFn>)>,
-    /// The generation that ended when this checkpoint began.
-    generation: u32,
+    /// The tables that are rewritten in full, and whose old entries are still in the index.
+    unsaved_tables: Vec<PartId>,
     /// The log index of the state that this checkpoint saves.
     index: u64,
     manifest: Manifest,
@@ -81,8 +81,10 @@ pub struct CheckpointWriter {
     move_quota_bytes: usize,
     /// The leaves to write, each with its `modified_index`. A leaf that is only moved keeps its old `modified_index`.
     leaves: VecDeque<(PartId, LeafImage, u64)>,
-    /// The index keys of the leaves that the cleaner will move once they are in memory.
-    pending_moves: VecDeque<Vec<u8>>,
+    /// The leaves that the cleaner will move once they are in memory, each with its `modified_index`.
+    pending_moves: Vec<(IndexedLeaf, u64)>,
+    /// Whether all of `pending_moves` were evicted at the last look, and no leaf has been loaded since.
+    awaits_leaves: bool,
     leaf_bytes: usize,
     blocks: VecDeque<(PartId, Arc<history::Block>, u64)>,
     /// The changed index entries, which form the new sorted run of the index unless `is_full_run` is set.
@@ -100,64 +102,48 @@ pub struct CheckpointWriter {
 }
 
 impl CheckpointWriter {
-    /// Begins a checkpoint of the current state, which is at log index `index`. No command may be in progress. The cleaner tries
-    /// to keep the used extents within `disk_limit` bytes.
+    /// Begins a checkpoint of the state at log index `index`. The cleaner tries to keep the used extents within `disk_limit` bytes.
     pub fn begin(
         checkpoint: &mut CheckpointIndex,
-        parts: &mut impl StateParts,
+        start: CheckpointStart,
         index: u64,
         disk_limit: u64,
     ) -> CheckpointWriter {
         assert!(!checkpoint.is_merging(), "a checkpoint begins before its index is complete");
-        assert!(!parts.is_busy(), "a checkpoint begins during a command");
-        let (tables, generation) = (parts.tables(), checkpoint.generation);
-        checkpoint.generation += 1;
-        let mut manifest = Manifest { parts: Vec::new(), ..checkpoint.manifest.clone() };
-        let mut changed_bytes = 0;
-        for &(id, summary_fn) in &tables {
-            let table = parts.table(id);
-            changed_bytes += table.dirty_stats().bytes;
-            if table.generation() != generation {
-                checkpoint.saved_generations.remove(&id);
-            }
-            let saved_generation = checkpoint.saved_generations.get(&id).copied().unwrap_or(0);
-            checkpoint.stale_keys.push((id, table.begin_generation(checkpoint.generation, Some(saved_generation))));
-            let (count, bytes, digest) = (table.len(), table.size_bytes(), table.digest());
-            manifest.parts.push(Part { id, has_summaries: summary_fn.is_some(), count, bytes, digest });
-        }
-        let mut blocks = VecDeque::new();
-        for (id, history) in parts.histories() {
-            let (count, bytes, digest) = (history.len(), history.size_bytes(), history.digest());
-            manifest.parts.push(Part { id, has_summaries: false, count, bytes, digest });
-            blocks.extend(history.freeze().map(|block| (id, block, index)));
-        }
-        manifest.parts.sort_by_key(|part| part.id);
+        let CheckpointStart { tables, unsaved_tables, parts, stale_keys, blocks, changed_bytes } = start;
+        checkpoint.stale_keys.extend(stale_keys);
+        let manifest = Manifest { parts, ..checkpoint.manifest.clone() };
         // If an eighth of the checkpoint or more has changed, the cleaner scans the whole index anyway. In that case, drop an
         // unfinished pass and plan a new one.
         let cleaner_pass = checkpoint.cleaner_pass.clone().filter(|_| changed_bytes < checkpoint.size_bytes() / 8);
         let usage = ExtentUsage::new(checkpoint.usage.extent_bytes, checkpoint.usage.extents.clone());
         CheckpointWriter {
-            phase: Phase::Collect(0),
+            phase: Phase::Collect,
             tables,
-            generation,
+            unsaved_tables,
             index,
             stream: Appender::new(usage, manifest.next_extent),
             manifest,
             cleaner_pass: cleaner_pass.or_else(|| checkpoint.plan_cleaner_pass(disk_limit, changed_bytes)),
-            blocks,
+            blocks: blocks.into_iter().map(|(id, block)| (id, block, index)).collect(),
             ..CheckpointWriter::default()
         }
     }
 
-    /// Does a bounded amount of work. Must not be called again after `Done` or `TableReplaced`.
-    pub fn step(&mut self, checkpoint: &mut CheckpointIndex, parts: &mut impl StateParts) -> WriteStep {
+    /// Whether `step` can do something without further input.
+    pub fn has_work(&self) -> bool {
+        !matches!(self.phase, Phase::Collect | Phase::Pin) && !self.awaits_leaves
+    }
+
+    /// Does a bounded amount of work. Must not be called again after `Done`.
+    pub fn step(&mut self, checkpoint: &mut CheckpointIndex) -> WriteStep {
         if self.stream.full_extents.is_empty() {
             match self.phase {
-                Phase::Collect(position) => return self.collect(position, checkpoint, parts),
+                Phase::Collect | Phase::Pin => {}
                 Phase::Retire(list, position) => self.retire_stale(list, position, checkpoint),
-                Phase::Replace(position) => return self.retire_replaced(position, checkpoint),
+                Phase::Replace => return self.retire_replaced(checkpoint),
                 Phase::Leaves if !self.leaves.is_empty() => self.write_leaves(checkpoint),
-                Phase::Leaves => return self.clean(checkpoint, parts),
+                Phase::Leaves => return self.clean(checkpoint),
                 Phase::Blocks => self.write_block(),
                 Phase::Index => self.write_index_chunk(checkpoint),
                 Phase::Done => {
@@ -174,9 +160,7 @@ impl CheckpointWriter {
     /// Makes this checkpoint the basis of the next checkpoint. Call this method only after the checkpoint is durable.
     pub fn commit(self, checkpoint: &mut CheckpointIndex) {
         assert_eq!(self.phase, Phase::Done, "an unfinished checkpoint is committed");
-        assert_eq!(checkpoint.generation, self.generation + 1, "another checkpoint began before this one ended");
         assert!(self.manifest.next_extent >= checkpoint.manifest.next_extent, "extent numbers would be reused");
-        checkpoint.saved_generations = self.tables.iter().map(|(id, _)| (*id, self.generation)).collect();
         checkpoint.stale_keys.clear();
         checkpoint.damaged_extents.retain(|number| self.stream.usage.contains(*number));
         checkpoint.manifest = self.manifest;

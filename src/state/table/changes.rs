@@ -7,7 +7,7 @@
 use super::image::LeafImage;
 use super::inner::{Children, Node};
 use super::leaf::{Leaf, ResidentLeaf};
-use super::page::{Page, PageView};
+use super::page::{Key, Page, PageView};
 use super::{Table, prefetch_line};
 
 /// The generation of a new table, and of leaves that were loaded.
@@ -54,6 +54,20 @@ impl KeyList {
     pub fn get(&self, index: usize) -> Option<&[u8]> {
         let end = *self.ends.get(index)?;
         Some(&self.bytes[index.checked_sub(1).map_or(0, |previous| self.ends[previous])..end])
+    }
+
+    pub fn len(&self) -> usize {
+        self.ends.len()
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
+        (0..).map_while(|index| self.get(index))
+    }
+
+    pub fn push(&mut self, prefix: &[u8], key: Key<'_>) {
+        self.bytes.extend_from_slice(prefix);
+        key.append_to(&mut self.bytes);
+        self.ends.push(self.bytes.len());
     }
 
     fn truncate(&mut self, count: usize) {
@@ -106,8 +120,7 @@ impl ChangeTracker {
     #[cold]
     fn retire_first_key(&mut self, leaf: &mut ResidentLeaf) {
         if PageView(&leaf.page).count() > 0 {
-            PageView(&leaf.page).key(0).append_to(&mut self.stale_keys.bytes);
-            self.stale_keys.ends.push(self.stale_keys.bytes.len());
+            self.stale_keys.push(&[], PageView(&leaf.page).key(0));
         }
         leaf.first_key_generation = self.generation;
     }

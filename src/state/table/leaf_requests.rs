@@ -2,10 +2,10 @@
 
 use std::sync::atomic::Ordering;
 
-use super::Table;
 use super::image::LeafImage;
 use super::inner::{Children, Inner, Node};
-use super::leaf::{Leaf, LeafRef, LeafRequest, PrefetchSet};
+use super::leaf::{Leaf, LeafRequest, PrefetchSet};
+use super::{SavedLeaf, Table};
 
 /// The maximum number of records that a scan visits per step if each record may cost a blocking read.
 const COLD_VISITS_MAX: usize = 32;
@@ -92,22 +92,25 @@ impl Table {
         self.pool.paging.cache_leaves(&leaves);
     }
 
-    /// Returns the leaves that hold the first `max_records` records at or after the key `from`, or `None` if a leaf is damaged.
-    /// Blocks on evicted leaves.
-    pub(crate) fn images_from(&self, from: &[u8], max_records: usize) -> Option<Vec<LeafImage>> {
-        let mut images = Vec::new();
+    /// Returns the leaves that hold the first `max_records` records at or after the key `from`. Reads no evicted leaf.
+    pub(crate) fn find_leaves(&self, from: &[u8], max_records: usize) -> Vec<SavedLeaf> {
+        let (id, mut leaves) = (self.pool.paging.id, Vec::new());
         self.for_each_leaf(ScanRange { from, end: None, reverse: false }, max_records, |leaf| {
-            images.push(match leaf {
-                Leaf::Resident(resident) => Some(LeafImage(resident.page.clone())),
-                Leaf::Evicted(leaf_ref) => self.read_saved(*leaf_ref),
+            leaves.push(match leaf {
+                Leaf::Resident(resident) => SavedLeaf::Resident(LeafImage(resident.page.clone())),
+                &Leaf::Evicted(leaf_ref) => SavedLeaf::Evicted(LeafRequest { id, leaf_ref }),
             });
         });
-        images.into_iter().collect()
+        leaves
     }
 
-    /// Reads a leaf of the newest checkpoint with a blocking call. Returns `None` if the leaf is unreadable or damaged.
-    pub(crate) fn read_saved(&self, leaf_ref: LeafRef) -> Option<LeafImage> {
-        self.pool.paging.try_read(&[leaf_ref]).ok()?.pop().map(LeafImage)
+    /// Returns all leaves that are in memory.
+    pub(crate) fn images(&self) -> Vec<LeafImage> {
+        let mut images = Vec::new();
+        self.for_each_leaf(ScanRange { from: &[], end: None, reverse: false }, usize::MAX, |leaf| {
+            images.extend(leaf.resident_page().cloned().map(LeafImage));
+        });
+        images
     }
 
     fn for_each_leaf(&self, range: ScanRange<'_>, max_records: usize, mut visitor: impl FnMut(&Leaf)) -> usize {

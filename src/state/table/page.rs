@@ -25,7 +25,7 @@ pub(super) type Page = quorate_base::SharedBytes;
 
 /// The maximum size of a page with several records, which is 4 KiB including `ALLOC_OVERHEAD`. Pages of 8 KiB were no faster to
 /// read, 10 % slower to write, and caused longer stalls when copied.
-pub(super) const PAGE_MAX: usize = 4096 - ALLOC_OVERHEAD;
+pub(crate) const PAGE_MAX: usize = 4096 - ALLOC_OVERHEAD;
 /// A page with several records may exceed `PAGE_MAX / 2` only if their average size is at most this many bytes. A checkpoint
 /// writes whole pages, so changing one 1 KB record would otherwise write three times its size.
 const LARGE_RECORD_BYTES: usize = 512;

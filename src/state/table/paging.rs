@@ -41,6 +41,15 @@ pub(crate) enum SavedLeaf {
     Superseded,
 }
 
+impl ResidentLeaf {
+    /// Whether the checkpoint of `saved_generation` has this leaf under `first_key`. The key matters, because the key of a removed
+    /// leaf leads to a neighbour.
+    fn is_saved(&self, first_key: &[u8], saved_generation: u32) -> bool {
+        let page = PageView(&self.page);
+        self.generation <= saved_generation && page.count() > 0 && page.key(0) == *first_key
+    }
+}
+
 impl Paging {
     pub fn new(id: PartId, reader: Option<Arc<dyn LeafReader>>, evicted_count: u64) -> Paging {
         Paging { id, reader, evicted_count, ..Paging::default() }
@@ -105,7 +114,7 @@ impl Paging {
         self.try_read(leaves).unwrap_or_else(|_| leaves.iter().map(read_single).collect())
     }
 
-    pub fn try_read(&self, leaves: &[LeafRef]) -> Result<Vec<Page>, CorruptionError> {
+    fn try_read(&self, leaves: &[LeafRef]) -> Result<Vec<Page>, CorruptionError> {
         let (mut decoder, mut pages) = (LeafDecoder::default(), Vec::with_capacity(leaves.len()));
         for run in leaves.chunk_by(|previous, next| previous.location.can_coalesce(next.location)) {
             let (offset, end) = (run[0].location.offset, run[run.len() - 1].location.end());
@@ -179,11 +188,8 @@ impl Table {
             Leaf::Evicted(leaf_ref) if leaf_ref.location == location => {
                 SavedLeaf::Evicted(LeafRequest { id: self.pool.paging.id, leaf_ref: *leaf_ref })
             }
-            // Compare the first key too: if the leaf was removed, `key` leads to a neighbour.
-            Leaf::Resident(ResidentLeaf { page, generation, .. })
-                if *generation <= saved_generation && PageView(page).count() > 0 && PageView(page).key(0) == *key =>
-            {
-                SavedLeaf::Resident(LeafImage(page.clone()))
+            Leaf::Resident(leaf) if leaf.is_saved(key, saved_generation) => {
+                SavedLeaf::Resident(LeafImage(leaf.page.clone()))
             }
             _ => SavedLeaf::Superseded,
         }
@@ -207,42 +213,38 @@ impl Table {
         self.pool = pool;
     }
 
-    /// Runs CLOCK eviction over the leaves of one inner node, from `key` on. Evicts each leaf that is unchanged after
-    /// `saved_generation` and unused since the last pass. `lookup` maps a leaf's first key to its place on disk. Returns the key
-    /// at which the next node starts, or `None` after the last node.
-    pub(crate) fn evict_from(
-        &mut self,
+    /// Moves the CLOCK hand over the leaves of one inner node, from `key` on. Calls `visit` with the first key and the size of
+    /// each leaf that is unchanged after `saved_generation` and unused since the last pass. Returns the key at which the next node
+    /// starts, or `None` after the last node.
+    pub(crate) fn find_cold(
+        &self,
         key: &[u8],
         saved_generation: u32,
-        mut lookup: impl FnMut(Key<'_>) -> Option<LeafRef>,
+        mut visit: impl FnMut(Key<'_>, usize),
     ) -> Option<Vec<u8>> {
-        let (leaves, next_key) = self.leaves_from(key);
-        let (next_key, mut victims) = (next_key.map(<[u8]>::to_vec), Vec::new());
-        for (index, leaf) in leaves.iter().enumerate().filter_map(|(index, leaf)| Some((index, leaf.resident()?))) {
+        let ((leaves, next_key), mut pages) = (self.leaves_from(key), Vec::new());
+        for leaf in leaves.iter().filter_map(Leaf::resident) {
             if leaf.is_used.load(Ordering::Relaxed) {
                 leaf.is_used.store(false, Ordering::Relaxed);
             } else if leaf.generation <= saved_generation {
                 super::prefetch_line(leaf.page[..].as_ptr());
-                victims.push(index);
+                pages.push(PageView(&leaf.page));
             }
         }
-        if !victims.is_empty() {
-            let leaves = self.leaves_from_mut(key, FIRST_GENERATION);
-            let (mut evicted_count, mut shared_bytes) = (0, 0);
-            for index in victims {
-                if let Some(page) = leaves[index].resident_page()
-                    && PageView(page).count() > 0
-                    && let Some(leaf_ref) = lookup(PageView(page).key(0))
-                {
-                    shared_bytes += if triomphe::Arc::strong_count(page) > 1 { page.len() } else { 0 };
-                    leaves[index] = Leaf::Evicted(leaf_ref);
-                    evicted_count += 1;
-                }
-            }
-            self.pool.paging.evicted_count += evicted_count;
+        pages.into_iter().filter(|page| page.count() > 0).for_each(|page| visit(page.key(0), page.0.len()));
+        next_key.map(<[u8]>::to_vec)
+    }
+
+    /// Replaces the leaf that begins with `key` by `leaf_ref`, its place on disk. Keeps a leaf that is changed or in use.
+    pub(crate) fn evict(&mut self, key: &[u8], leaf_ref: LeafRef, saved_generation: u32) {
+        let leaf = &mut self.leaves_from_mut(key, FIRST_GENERATION)[0];
+        let Some(resident) = leaf.resident() else { return };
+        if resident.is_saved(key, saved_generation) && !resident.is_used.load(Ordering::Relaxed) {
+            let shared_bytes = if triomphe::Arc::strong_count(&resident.page) > 1 { resident.page.len() } else { 0 };
+            *leaf = Leaf::Evicted(leaf_ref);
+            self.pool.paging.evicted_count += 1;
             self.pool.superseded_bytes += shared_bytes as u64;
         }
-        next_key
     }
 
     /// A mutable `leaves_from`, for changes that do not alter the records. The caller may raise a leaf's generation up to

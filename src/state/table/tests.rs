@@ -32,7 +32,7 @@ fn put(table: &mut Table, model: &mut Model, key: Vec<u8>, value: Vec<u8>) {
 
 /// All pages of a table that is fully in memory.
 fn pages(table: &Table) -> Vec<page::Page> {
-    table.images_from(&[], usize::MAX).unwrap().into_iter().map(|image| image.0).collect()
+    table.images().into_iter().map(|image| image.0).collect()
 }
 
 fn assert_matches_model(table: &Table, model: &Model) {

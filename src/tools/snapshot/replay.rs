@@ -12,11 +12,11 @@ use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{Block, BlockMut, Index};
 use quorate_journal::message::Base;
 use quorate_journal::{Batch, ExpectedOwner, Params, RecoveryPlan, examine, snapshot};
-use quorate_pipeline::{checkpoints, snapshot_files};
 use quorate_realms::machine::ApplyResult;
 use quorate_realms::{ApplyContext, Effects, Machine};
 use quorate_runtime::{DataDir, FileDisk};
 use quorate_state::Command;
+use quorate_storage::snapshot_files;
 use quorate_wire::date;
 
 use super::standalone::{self, StandaloneFile};
@@ -119,7 +119,7 @@ fn newest_state(
     for file in indexes.flat_map(|index| [File::Snapshot(*index), File::AltSnapshot(*index)]) {
         let Ok((base, root)) = snapshot_files::read_info(disk, recovery.superblock.cluster, file) else { continue };
         let load_result = match root {
-            Some(root) => checkpoints::load(base, &root, |file, offset, buf| disk.read(file, offset, buf))
+            Some(root) => quorate_storage::load(base, &root, |file, offset, buf| disk.read(file, offset, buf))
                 .with_context(|| format!("cannot load {file}")),
             None => standalone::load(&dir.join(file.to_string())).map(|(_, _, machine)| machine),
         };

@@ -1,12 +1,12 @@
 //! Tests how the order stage feeds batches to the apply stage. The tests hold the other end of each channel.
 
+use quorate_base::channel::{Rx, channel};
 use quorate_base::{ClusterId, Epoch, Incarnation, Membership, NodeId};
 use quorate_journal::message::HardState;
 use quorate_journal::{BatchBuilder, SlotState};
 use quorate_replica::{Options, RecoveredState, Replica, Timing};
 
 use super::*;
-use crate::channel::{Rx, channel};
 use crate::order::{OrderChannels, OrderLimits};
 
 /// Creates the order stage of a node in a three-node cluster, with `log` committed. Also returns the receivers of the apply and
@@ -34,6 +34,7 @@ fn order_with_log(log: &[Batch]) -> (Order, Rx<ApplyIn>, Rx<StoreIn>) {
         edges: vec![],
         store: (to_store, channel(16).1),
         apply: (to_apply, channel(16).1),
+        storage: (channel(16).0, channel(16).1),
         peer: (channel(16).0, channel(16).1),
         admin_responses: channel(16).0,
         admin_requests: channel(16).1,

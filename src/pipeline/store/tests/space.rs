@@ -48,47 +48,33 @@ fn append_during_checkpoint(initial_batches: usize) {
     let mut harness = Harness::format(params);
     let batches = harness.append_durably(initial_batches, 100);
     harness.settle();
-    let (index, mut is_full, mut stalled_rounds, mut longest_stall) = (Index(200), false, 0, 0);
-    let (total_bytes, block) = (EXTENT_COUNT * params.extent_bytes(), quorate_base::Block::from_slice(&[1; 4096]));
-    harness.tx.send(StoreIn::CheckpointBegin { index, total_bytes, log_allowance_bytes: None, parent: None });
-    for round in 0.. {
+    let (mut is_full, mut stalled_rounds, mut longest_stall) = (false, 0, 0);
+    let total_bytes = EXTENT_COUNT * params.extent_bytes();
+    harness.tx.send(StoreIn::Pacing(CheckpointPacing::Begin { attempt_id: 1, total_bytes, log_allowance_bytes: None }));
+    for round in 0..2 * EXTENT_COUNT {
         // A leader has a few batches in flight, and none while the log is full.
         while !is_full && harness.next_index.0 - harness.durable.0 <= 4 {
             harness.append(1, 100);
         }
-        if round < EXTENT_COUNT {
-            harness.tx.send(StoreIn::WriteExtent { index, number: round, block: block.clone() });
-        }
+        // The checkpoint needs two rounds for each extent.
+        harness.tx.send(StoreIn::Pacing(CheckpointPacing::Written(round / 2 * params.extent_bytes())));
         if let Some(last) = batches.last().filter(|_| round == 2) {
             harness.tx.send(save_base(&harness, last));
             harness.tx.send(StoreIn::Recycle { below: last.index().next() });
         }
         harness.turn();
-        // In each round, the disk completes all log operations and one checkpoint operation.
         let durable = harness.durable;
-        let is_log_write = |request: &(u64, DiskRequest)| match request.1 {
-            DiskRequest::Write { file, .. } | DiskRequest::Create { file, .. } => {
-                matches!(file, File::Segment(_) | File::Superblock)
-            }
-            _ => false,
-        };
-        while let Some(position) = harness.disk.in_flight.iter().position(is_log_write) {
-            harness.complete(position);
-        }
-        if !harness.disk.in_flight.is_empty() {
+        while !harness.disk.in_flight.is_empty() {
             harness.complete(0);
         }
         stalled_rounds = if harness.durable > durable { 0 } else { stalled_rounds + 1 };
         longest_stall = longest_stall.max(stalled_rounds);
         is_full = is_log_full(&harness) == Some(true);
-        let written = harness.outputs.iter().filter(|out| matches!(out, StoreOut::ExtentWritten { .. }));
-        if written.count() as u64 == EXTENT_COUNT {
-            assert!(round > 40, "the checkpoint took {round} rounds");
-            break;
-        }
     }
     assert!(!is_full);
-    // An extent counts as progress once it is read back, and up to eight writes can precede that read.
+    assert!(
+        harness.outputs.iter().any(|out| matches!(out, StoreOut::CheckpointDue { bytes, .. } if *bytes >= total_bytes))
+    );
     assert!(longest_stall <= 8, "no batch was written for {longest_stall} rounds");
     assert!(harness.durable.0 > 80, "the log's free space is used: {}", harness.durable);
 }

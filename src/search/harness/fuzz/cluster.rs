@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
+use quorate_base::channel::{Rx, channel};
 use quorate_base::ports::{CloseReason, Listener, NetEvent};
 use quorate_base::{BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role};
 use quorate_journal::{ExpectedOwner, Params};
-use quorate_pipeline::channel::{Rx, channel};
 use quorate_pipeline::edge::EdgeChannels;
 use quorate_pipeline::message::{AdminRequest, EdgeIn, Proposals};
 use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
@@ -108,7 +108,7 @@ impl Process {
             return Nanos::MAX;
         }
         for event in std::mem::take(&mut self.ports.completions) {
-            self.core.store.on_disk(now, event, &mut self.ports);
+            self.core.stages(None).on_disk(now, event, &mut self.ports);
         }
         let turn = self.core.stages(None).run_round(now, &mut self.ports);
         while self.channels.from_apply.try_recv().or_else(|| self.channels.from_order.try_recv()).is_some() {}

@@ -35,7 +35,7 @@ impl SnapshotConverter {
                 && self.last_finished_table < Some(id)
             {
                 self.last_finished_table = Some(id);
-                self.encode_leaves(id, table.images_from(&[], usize::MAX).unwrap_or_default(), &mut part);
+                self.encode_leaves(id, table.images(), &mut part);
             }
         }
         loader.take_leaves().into_iter().for_each(|(id, images)| self.encode_leaves(id, images, &mut part));

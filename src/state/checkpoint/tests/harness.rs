@@ -79,6 +79,7 @@ pub struct Node {
     pub state: State,
     pub models: [Model; 2],
     pub checkpoint: CheckpointIndex,
+    pub saved_tables: SavedTables,
     pub disk: Disk,
     /// The manifest and the extent numbers of the newest checkpoint.
     pub manifest: Vec<u8>,
@@ -98,6 +99,7 @@ impl Node {
             state,
             models,
             checkpoint: CheckpointIndex::new(EXTENT_BYTES),
+            saved_tables: SavedTables::default(),
             disk,
             manifest,
             extents,
@@ -141,11 +143,19 @@ impl Node {
     pub fn save_with(&mut self, mut on_step: impl FnMut(&mut Node) -> bool) -> bool {
         self.finish_merge();
         let index = self.index;
-        let mut writer = CheckpointWriter::begin(&mut self.checkpoint, &mut self.state, index, self.disk_limit);
+        let start = self.saved_tables.begin_checkpoint(&mut self.state);
+        let mut writer = CheckpointWriter::begin(&mut self.checkpoint, start, index, self.disk_limit);
         while on_step(self) {
-            match writer.step(&mut self.checkpoint, &mut self.state) {
+            if self.saved_tables.can_collect(&self.state) {
+                let Ok(changed) = self.saved_tables.collect(&mut self.state) else { break };
+                writer.on_changed(changed);
+            }
+            match writer.step(&mut self.checkpoint) {
                 WriteStep::More | WriteStep::Planned(_) => {}
-                WriteStep::NeedsLeaves(_, leaves) => _ = self.load_leaves(leaves),
+                WriteStep::Pin(leaves) => {
+                    let found = self.saved_tables.pin(&mut self.state, &leaves);
+                    self.load_leaves(writer.on_pinned(&self.checkpoint, found));
+                }
                 WriteStep::Extent(number, block) => {
                     self.written_bytes += EXTENT_BYTES;
                     self.disk.extents.insert(number, block);
@@ -153,10 +163,9 @@ impl Node {
                 WriteStep::Done { manifest, extents } => {
                     writer.commit(&mut self.checkpoint);
                     self.install_root(index, manifest, extents);
-                    self.attach();
+                    self.saved_tables.commit(&mut self.state, Some(Arc::new(self.disk.clone())));
                     return true;
                 }
-                WriteStep::TableReplaced => break,
             }
         }
         writer.abandon(&mut self.checkpoint);
@@ -187,46 +196,68 @@ impl Node {
     }
 
     pub fn attach(&mut self) {
-        self.checkpoint.attach(&mut self.state, &(Arc::new(self.disk.clone()) as Arc<dyn LeafReader>));
+        self.state.tables[0].attach([0, 0], Arc::new(self.disk.clone()));
     }
 
     /// Loads `leaves` and returns the damaged ones.
     pub fn load_leaves(&mut self, mut leaves: PrefetchSet) -> PrefetchSet {
+        let mut loader = LeafLoader::default();
         leaves.retain(|leaf| {
             let bytes = self.disk.bytes(leaf.offset(), leaf.leaf_ref.location.len as usize);
-            LeafLoader::default().load(&mut self.state, *leaf, leaf.offset(), &bytes).is_err()
+            loader.load(*leaf, leaf.offset(), &bytes).is_err()
         });
+        loader.take_loaded().install(&mut self.state);
         leaves
     }
 
     /// Runs eviction passes. Each pass evicts the clean leaves that were not used since the previous pass.
     pub fn evict(&mut self, passes: usize) {
-        let mut cursor = EvictionCursor::default();
-        for _ in 0..passes * usize::from(self.checkpoint.has_index()) {
-            while !self.checkpoint.evict(&mut cursor, &mut self.state) {}
+        for _ in 0..passes {
+            let cold = self.find_cold();
+            self.saved_tables.evict(&mut self.state, &cold);
         }
     }
 
+    /// Runs one sweep over all leaves, and returns the candidates for eviction.
+    pub fn find_cold(&mut self) -> ColdLeaves {
+        let mut cold = ColdLeaves::default();
+        while !self.saved_tables.find_cold(&mut self.state, &mut cold) {}
+        self.checkpoint.locate(&mut cold);
+        cold
+    }
+
+    /// Answers a peer's request for a leaf.
+    pub fn serve_repair(&mut self, leaf: &IndexedLeaf) -> Option<Vec<u8>> {
+        let request = RepairRequest::decode(&leaf.repair_request()).unwrap();
+        [request.find_in_checkpoint(&self.checkpoint), request.find_in_state(&mut self.state)].into_iter().find_map(
+            |found| {
+                let mut responder = RepairResponder::new(&request, found);
+                self.disk.serve_reads(&mut responder).unwrap();
+                responder.response(&request)
+            },
+        )
+    }
+
     /// Marks the leaves of damaged extents for rewriting. Returns the leaves that could not be read.
-    pub fn repair(&mut self) -> Vec<SuspectLeaf> {
+    pub fn repair(&mut self) -> Vec<IndexedLeaf> {
         let mut suspects = Vec::new();
         self.finish_merge();
         while self.checkpoint.is_searching() {
             self.checkpoint.search(&mut suspects);
         }
-        suspects.retain(|suspect| !self.checkpoint.mark_for_rewrite(&mut self.state, suspect));
-        self.load_leaves(suspects.iter().map(SuspectLeaf::leaf_request).collect());
-        suspects.retain(|suspect| !self.checkpoint.mark_for_rewrite(&mut self.state, suspect));
+        suspects.retain(|suspect| !self.saved_tables.mark_for_rewrite(&mut self.state, suspect));
+        self.load_leaves(suspects.iter().map(IndexedLeaf::leaf_request).collect());
+        suspects.retain(|suspect| !self.saved_tables.mark_for_rewrite(&mut self.state, suspect));
         suspects
     }
 
     /// Simulates a restart: reopens the newest checkpoint without loading the evictable leaves.
     pub fn restart(&mut self) {
-        (self.state, self.checkpoint) = self.open(LeafMode::Lazy).unwrap();
+        (self.state, self.checkpoint, self.saved_tables) = self.open(LeafMode::Lazy).unwrap();
         self.attach();
     }
 
-    pub fn open(&self, leaf_mode: LeafMode) -> Result<(State, CheckpointIndex), CorruptionError> {
+    pub fn open(&self, leaf_mode: LeafMode) -> Result<(State, CheckpointIndex, SavedTables), CorruptionError> {
         let mut opener = CheckpointOpener::new(&self.manifest, EXTENT_BYTES, self.extents.iter().copied(), leaf_mode)?;
         while !opener.is_ready() {
             if opener.has_work() {
@@ -234,7 +265,7 @@ impl Node {
             }
             self.disk.serve_reads(&mut opener)?;
         }
-        let OpenedCheckpoint { parts, checkpoint } = opener.finish()?;
+        let OpenedCheckpoint { parts, checkpoint, saved_tables } = opener.finish()?;
         let mut state = State::default();
         for (realm, _, part) in parts {
             match part {
@@ -242,7 +273,7 @@ impl Node {
                 LoadedPart::History(history) => state.history = history,
             }
         }
-        Ok((state, checkpoint))
+        Ok((state, checkpoint, saved_tables))
     }
 }
 

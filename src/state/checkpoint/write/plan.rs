@@ -4,13 +4,11 @@ use std::ops::Bound;
 
 use super::{CheckpointWriter, Phase, WriteStep};
 use crate::checkpoint::index::Entry;
-use crate::checkpoint::{CheckpointIndex, Location, StateParts, split_key};
+use crate::checkpoint::{ChangedLeaves, CheckpointIndex, FoundLeaves, IndexedLeaf, Location};
 use crate::table::{PrefetchSet, SavedLeaf};
 
-/// Limits for one step: the inner nodes whose dirty leaves are collected, the index entries that are removed, and the index
-/// entries that the cleaner visits. A step that reaches its limit takes about a quarter of a millisecond when the table is far
-/// larger than the CPU's caches.
-const NODES_PER_STEP: usize = 64;
+/// Limits for one step: the index entries that are removed, and those that the cleaner visits. A step that reaches its limit takes
+/// about a quarter of a millisecond when the index is far larger than the CPU's caches.
 const RETIRES_PER_STEP: usize = 128;
 const VISITS_PER_STEP: usize = 4000;
 /// Finding a leaf that has to move takes as long as visiting this many entries.
@@ -32,31 +30,16 @@ const RUNS_MAX: usize = 64;
 const ENTRY_BYTES: u64 = 48;
 
 impl CheckpointWriter {
-    pub(super) fn collect(
-        &mut self,
-        mut position: usize,
-        checkpoint: &CheckpointIndex,
-        parts: &mut impl StateParts,
-    ) -> WriteStep {
-        if parts.is_busy() {
-            return WriteStep::More; // Wait, because the command in progress may still be rolled back.
+    /// Adds the result of `SavedTables::collect`.
+    pub fn on_changed(&mut self, changed: ChangedLeaves) {
+        assert_eq!(self.phase, Phase::Collect, "changed leaves arrive after the last ones");
+        for (id, image) in changed.leaves {
+            self.leaf_bytes += image.size();
+            self.leaves.push_back((id, image, self.index));
         }
-        for _ in 0..NODES_PER_STEP {
-            let Some(&(id, _)) = self.tables.get(position) else {
-                self.phase = Phase::Retire(0, 0);
-                return WriteStep::More;
-            };
-            let table = parts.table(id);
-            if table.generation() != checkpoint.generation {
-                return WriteStep::TableReplaced;
-            }
-            position += usize::from(table.collect(|image| {
-                self.leaf_bytes += image.size();
-                self.leaves.push_back((id, image, self.index));
-            }));
+        if changed.is_last {
+            self.phase = Phase::Retire(0, 0);
         }
-        self.phase = Phase::Collect(position);
-        WriteStep::More
     }
 
     /// Removes `key` from the index, if present.
@@ -106,67 +89,72 @@ impl CheckpointWriter {
         self.phase = if list_position < checkpoint.stale_keys.len() {
             Phase::Retire(list_position, position)
         } else {
-            Phase::Replace(0)
+            Phase::Replace
         };
     }
 
-    /// Removes up to `RETIRES_PER_STEP` index entries of the next table that is rewritten in full, from table `position` on.
-    pub(super) fn retire_replaced(&mut self, position: usize, checkpoint: &mut CheckpointIndex) -> WriteStep {
-        let is_replaced = |&position: &usize| !checkpoint.saved_generations.contains_key(&self.tables[position].0);
-        let Some(position) = (position..self.tables.len()).find(is_replaced) else {
-            return self.finish_plan(checkpoint);
-        };
-        let entries = checkpoint.index.scan_prefix(&self.tables[position].0).take(RETIRES_PER_STEP);
-        let keys: Vec<_> = entries.map(|(key, _)| key.to_vec()).collect();
+    /// Removes up to `RETIRES_PER_STEP` index entries of the next table that is rewritten in full.
+    pub(super) fn retire_replaced(&mut self, checkpoint: &mut CheckpointIndex) -> WriteStep {
+        let Some(id) = self.unsaved_tables.last() else { return self.finish_plan(checkpoint) };
+        let keys: Vec<_> =
+            checkpoint.index.scan_prefix(id).take(RETIRES_PER_STEP).map(|(key, _)| key.to_vec()).collect();
         keys.iter().for_each(|key| self.retire(checkpoint, key));
         self.end_step();
-        self.phase = Phase::Replace(position + usize::from(keys.len() < RETIRES_PER_STEP));
+        if keys.len() < RETIRES_PER_STEP {
+            self.unsaved_tables.pop();
+        }
         WriteStep::More
     }
 
-    /// Continues the cleaner's pass. All dirty leaves must already be written. The cleaner copies leaves from memory and requests
-    /// the evicted leaves. It skips leaves that changed after the checkpoint began, because the next checkpoint writes them.
-    pub(super) fn clean(&mut self, checkpoint: &CheckpointIndex, parts: &mut impl StateParts) -> WriteStep {
-        let has_advanced = self.advance_cleaner(checkpoint);
-        let mut prefetch = PrefetchSet::new();
-        self.pending_moves.retain(|index_key| {
-            let (id, key) = split_key(index_key);
-            let Entry { leaf_ref, modified_index, .. } =
-                Entry::decode_trusted(checkpoint.index.get(index_key).expect("the cleaner has found this entry"));
-            let Some(saved_generation) = checkpoint.saved_generation(id, parts) else { return false };
-            match parts.table(id).find_saved(key, leaf_ref.location, saved_generation) {
-                SavedLeaf::Resident(image) => {
-                    parts.table(id).pin(key, self.generation);
-                    self.leaves.push_back((id, image, modified_index));
-                }
+    /// Continues the cleaner's pass. All dirty leaves must already be written.
+    pub(super) fn clean(&mut self, checkpoint: &CheckpointIndex) -> WriteStep {
+        if self.can_advance_cleaner() {
+            self.advance_cleaner(checkpoint);
+        } else if self.pending_moves.is_empty() {
+            self.phase = Phase::Blocks;
+        } else {
+            self.phase = Phase::Pin;
+            return WriteStep::Pin(self.pending_moves.iter().map(|(leaf, _)| leaf.clone()).collect());
+        }
+        WriteStep::More
+    }
+
+    /// Queues the pinned leaves for writing. Skips those that changed after the checkpoint began, because the next checkpoint
+    /// writes them. Returns the evicted leaves, which the caller must load.
+    pub fn on_pinned(&mut self, checkpoint: &CheckpointIndex, found: FoundLeaves) -> PrefetchSet {
+        assert_eq!(
+            std::mem::replace(&mut self.phase, Phase::Leaves),
+            Phase::Pin,
+            "the cleaner has requested no leaves"
+        );
+        let requested_count = self.pending_moves.len();
+        for ((leaf, modified_index), found) in std::mem::take(&mut self.pending_moves).into_iter().zip(found.0) {
+            match found {
+                SavedLeaf::Resident(image) => self.leaves.push_back((leaf.table_id(), image, modified_index)),
                 // Skip evicted leaves in damaged extents. They need a repair, which could delay the checkpoint for too long.
-                SavedLeaf::Evicted(leaf) if !checkpoint.is_damaged(leaf_ref.location) => {
-                    prefetch.push(leaf);
-                    return true;
+                SavedLeaf::Evicted(_) if !checkpoint.is_damaged(leaf.leaf_ref.location) => {
+                    self.pending_moves.push((leaf, modified_index));
                 }
                 SavedLeaf::Evicted(_) | SavedLeaf::Superseded => {}
             }
-            false
-        });
-        let is_idle = !has_advanced && self.leaves.is_empty();
-        if !prefetch.is_empty() {
-            let is_blocked = is_idle && (self.pending_moves.len() >= PENDING_MOVES_MAX || !self.can_clean());
-            return WriteStep::NeedsLeaves(is_blocked, prefetch);
         }
-        if is_idle && !self.can_clean() {
-            self.phase = Phase::Blocks;
-        }
-        WriteStep::More
+        self.awaits_leaves = self.pending_moves.len() == requested_count;
+        self.pending_moves.iter().map(|(leaf, _)| leaf.leaf_request()).collect()
     }
 
-    fn can_clean(&self) -> bool {
-        self.cleaner_pass.is_some() && self.visit_quota > 0 && self.move_quota_bytes > 0
+    /// Resumes the cleaner after a leaf has been loaded or found damaged.
+    pub fn wake(&mut self) {
+        self.awaits_leaves = false;
     }
 
-    /// Scans the next index entries and queues the leaves to move. Returns false if the pass cannot advance now.
-    fn advance_cleaner(&mut self, checkpoint: &CheckpointIndex) -> bool {
-        let can_advance = self.can_clean() && self.pending_moves.len() < PENDING_MOVES_MAX;
-        let Some(pass) = self.cleaner_pass.as_mut().filter(|_| can_advance) else { return false };
+    fn can_advance_cleaner(&self) -> bool {
+        let has_quota = self.visit_quota > 0 && self.move_quota_bytes > 0;
+        self.cleaner_pass.is_some() && has_quota && self.pending_moves.len() < PENDING_MOVES_MAX
+    }
+
+    /// Scans the next index entries and queues the leaves to move.
+    fn advance_cleaner(&mut self, checkpoint: &CheckpointIndex) {
+        let Some(pass) = &mut self.cleaner_pass else { return };
         let mut step_cost = 0;
         for (key, value) in checkpoint.index.ascend(Bound::Excluded(&pass.last_key)) {
             step_cost += 1;
@@ -175,15 +163,14 @@ impl CheckpointWriter {
             if pass.should_move(location, self.stream.usage.extent_bytes) {
                 step_cost += VISITS_PER_MOVE;
                 self.move_quota_bytes = self.move_quota_bytes.saturating_sub(location.len as usize);
-                self.pending_moves.push_back(key.to_vec());
+                let Entry { leaf_ref, modified_index, .. } = Entry::decode_trusted(value);
+                self.pending_moves.push((IndexedLeaf { key: key.to_vec(), leaf_ref }, modified_index));
             }
             if self.visit_quota == 0 || self.move_quota_bytes == 0 || step_cost >= VISITS_PER_STEP {
-                key.copy_to(&mut pass.last_key);
-                return true;
+                return key.copy_to(&mut pass.last_key);
             }
         }
         self.cleaner_pass = None;
-        true
     }
 
     /// Sets `visit_quota` and `move_quota_bytes`, and returns the number of bytes that the cleaner is expected to move. The

@@ -47,7 +47,7 @@ fn scan_like_startup(disk: &mut TestDisk) -> Result<Option<u128>, OpenError> {
     let newest = snapshot_files::scan(disk, CLUSTER, &log)?.usable.pop();
     Ok(newest.map(|(base, root)| {
         assert_eq!(base, BASE);
-        crate::checkpoints::load(base, &root, |file, offset, buf| disk.read(file, offset, buf)).unwrap().digest()
+        crate::load(base, &root, |file, offset, buf| disk.read(file, offset, buf)).unwrap().digest()
     }))
 }
 

@@ -5,16 +5,11 @@
 //! writes nearly as evenly as the clients' writes. If the disk cannot keep up, the log is throttled gradually instead of stalling
 //! when the budget runs out.
 
-use quorate_base::Nanos;
-
-/// The minimum write rate of a checkpoint that has a log allowance. Such checkpoints are frequent.
-const FREQUENT_BYTES_PER_SEC: u64 = 16 << 20;
-/// The minimum write rate of any other checkpoint.
-const RARE_BYTES_PER_SEC: u64 = 128 << 20;
-
 #[derive(Debug, Default)]
 pub(super) struct Pacer {
-    started_at: Nanos,
+    pub attempt_id: u32,
+    /// The last result of `due_bytes` that was sent to the storage stage.
+    pub reported_due_bytes: u64,
     /// The expected size of the checkpoint.
     total_bytes: u64,
     pub written_bytes: u64,
@@ -29,21 +24,14 @@ pub(super) struct Pacer {
 
 impl Pacer {
     pub fn new(
-        now: Nanos,
+        attempt_id: u32,
         total_bytes: u64,
         log_allowance_bytes: Option<u64>,
         log_used_at_start: u64,
         log_free_bytes: u64,
     ) -> Pacer {
         let total_bytes = total_bytes.max(1);
-        Pacer {
-            started_at: now,
-            total_bytes,
-            log_allowance_bytes,
-            log_used_at_start,
-            log_free_bytes,
-            ..Pacer::default()
-        }
+        Pacer { attempt_id, total_bytes, log_allowance_bytes, log_used_at_start, log_free_bytes, ..Pacer::default() }
     }
 
     /// Returns (limit, used bytes) for each limit on the growth of the log: its free space, and the allowance if there is one.
@@ -69,16 +57,13 @@ impl Pacer {
         remaining.min().map_or(u64::MAX, |remaining| remaining as u64)
     }
 
-    /// When to write the next extent, given that the writes of `submitted_bytes` of the checkpoint have already started.
-    pub fn next_write_at(&self, submitted_bytes: u64, log_used_bytes: u64) -> Nanos {
-        let is_behind =
-            |(budget, used)| 3 * budget * u128::from(submitted_bytes) <= 5 * used * u128::from(self.total_bytes);
-        let rate = if self.log_allowance_bytes.is_some() { FREQUENT_BYTES_PER_SEC } else { RARE_BYTES_PER_SEC };
-        if self.budgets(log_used_bytes).any(is_behind) {
-            Nanos(0)
-        } else {
-            self.started_at.plus(Nanos::for_bytes(submitted_bytes, rate))
-        }
+    /// How many bytes of the checkpoint should be written by now.
+    pub fn due_bytes(&self, log_used_bytes: u64) -> u64 {
+        let due_bytes = |(budget, used): (u128, u128)| {
+            let bytes = (5 * used * u128::from(self.total_bytes)).checked_div(3 * budget);
+            bytes.and_then(|bytes| u64::try_from(bytes).ok()).unwrap_or(u64::MAX)
+        };
+        self.budgets(log_used_bytes).map(due_bytes).max().unwrap_or(0)
     }
 }
 
@@ -91,7 +76,7 @@ mod tests {
     /// Writes a 128 MiB checkpoint with a 64 MiB allowance. Each millisecond, clients try to append `bytes_per_ms` to the log,
     /// and the disk can write one extent. Returns (duration in ms, MiB of log, longest gap between appends in ms).
     fn simulate_checkpoint(bytes_per_ms: u64) -> (u64, u64, u64) {
-        let mut pacer = Pacer::new(Nanos(0), 128 * MIB, Some(64 * MIB), 0, 4096 * MIB);
+        let mut pacer = Pacer::new(1, 128 * MIB, Some(64 * MIB), 0, 4096 * MIB);
         let (mut ms, mut last_append_ms, mut longest_stall_ms) = (0, 0, 0);
         while pacer.written_bytes < 128 * MIB {
             ms += 1;
@@ -99,7 +84,7 @@ mod tests {
                 pacer.appended_bytes += bytes_per_ms;
                 longest_stall_ms = longest_stall_ms.max(ms - std::mem::replace(&mut last_append_ms, ms));
             }
-            if pacer.next_write_at(pacer.written_bytes, pacer.appended_bytes) <= Nanos::from_millis(ms) {
+            if pacer.written_bytes <= pacer.due_bytes(pacer.appended_bytes) {
                 pacer.written_bytes += MIB / 4;
             }
         }
@@ -108,7 +93,6 @@ mod tests {
 
     #[test]
     fn a_checkpoint_follows_a_moderate_load_and_slows_down_a_heavy_one() {
-        assert_eq!(simulate_checkpoint(0).0 / 100, 79, "an idle node writes at the minimum rate");
         let (ms, log_mib, longest_stall_ms) = simulate_checkpoint(24 << 10);
         assert!((1600..1700).contains(&ms), "{ms} ms");
         assert_eq!((log_mib, longest_stall_ms), (38, 1));

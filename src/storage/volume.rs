@@ -1,5 +1,5 @@
 //! Statistics of the data directory, which any thread may read. The runtime measures the file system every few seconds, and the
-//! apply stage reports on checkpoints.
+//! storage stage reports on checkpoints.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -9,7 +9,7 @@ use quorate_observe::{Buckets, Counter, counters};
 use quorate_state::table::LeafRequest;
 
 counters! {
-    /// The progress of checkpoints. The apply stage updates these.
+    /// The progress of checkpoints. Each counter is updated by either the storage stage or the apply stage.
     CheckpointCounters {
         /// Checkpoints that this process has completed.
         completed: Total,
@@ -83,7 +83,7 @@ pub struct VolumeStats {
     damage: Mutex<DamagedLeaves>,
 }
 
-/// Information about damaged leaves, shared between the apply stage and other threads.
+/// Information about damaged leaves, shared between the storage stage and other threads.
 #[derive(Debug, Default)]
 pub struct DamagedLeaves {
     /// The locations of the first few leaves that await repair.

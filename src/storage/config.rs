@@ -1,36 +1,11 @@
-//! Checkpoint handling in the apply stage. `quorate_state::checkpoint` defines the format.
-//!
-//! [`Checkpointer`] decides when to write a checkpoint, and passes its extents to the store stage. [`CheckpointLoader`] opens a
-//! checkpoint, and [`load`] is the blocking equivalent for tools. [`Pager`] reads evicted leaves, and [`LeafRepairer`] repairs
-//! damaged leaves. [`CheckpointSender`] and [`CheckpointReceiver`] transfer a checkpoint to a peer. [`Conversion`] writes
-//! a checkpoint from a snapshot.
-//!
-//! The consensus code (`quorate-replica`) calls a checkpoint a snapshot. Each node decides for itself at which log indexes it
-//! writes checkpoints.
-
-mod checkpointer;
-mod convert;
-mod loader;
-mod pager;
-mod reads;
-mod repair;
-mod transfers;
+//! The settings of checkpoints and paging.
 
 use std::sync::Arc;
 
-pub use checkpointer::Checkpointer;
-pub use convert::{Conversion, ConvertError, replace_snapshot_file};
-pub use loader::{CheckpointLoader, LoadError, LoadedCheckpoint, load};
-pub use pager::{Pager, Waiter};
 use quorate_base::Nanos;
 use quorate_base::ports::PageReader;
-pub use repair::LeafRepairer;
-pub use transfers::{CheckpointReceiver, CheckpointSender};
 
 use crate::volume::VolumeStats;
-
-/// The maximum number of extents that have been sent to the store stage but are not yet durable.
-const EXTENTS_IN_FLIGHT_MAX: usize = 16;
 
 /// The memory budget of the state, and the thresholds that trigger *frequent* checkpoints, which keep the startup of a large
 /// state short. Regular checkpoints are triggered by the growth of the log instead (`OrderLimits::snapshot_bytes`).
@@ -93,7 +68,7 @@ impl Default for CheckpointLimits {
     }
 }
 
-/// The apply stage's settings and shared handles for checkpoints.
+/// The settings and shared handles that the storage stage and the apply stage both use.
 #[derive(Clone)]
 pub struct CheckpointConfig {
     pub limits: CheckpointLimits,
@@ -106,16 +81,5 @@ impl Default for CheckpointConfig {
     fn default() -> CheckpointConfig {
         let (limits, extent_bytes) = (CheckpointLimits::default(), quorate_journal::pages::EXTENT_MAX);
         CheckpointConfig { limits, extent_bytes, volume: VolumeStats::unlimited(), reader: None }
-    }
-}
-
-/// Allocates ids for the apply stage's page file reads. Ids are never reused, so a late response cannot match a newer read.
-#[derive(Debug, Default)]
-pub struct RequestIds(u64);
-
-impl RequestIds {
-    fn next(&mut self) -> u64 {
-        self.0 += 1;
-        self.0
     }
 }

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crossbeam::queue::ArrayQueue;
-use quorate_base::Nanos;
+
+use crate::Nanos;
 
 /// How soon a sender retries a full channel. The sender must poll, because it gets no notification when a slot becomes free.
 pub const RETRY_INTERVAL: Nanos = Nanos(200_000);

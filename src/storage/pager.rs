@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use quorate_base::Nanos;
-use quorate_journal::message::StoreIn;
 use quorate_journal::pages::Root;
 use quorate_state::PrefetchSet;
-use quorate_state::checkpoint::{CheckpointIndex, LeafLoader, Preloader, StateParts, covering_range};
+use quorate_state::checkpoint::{LeafLoader, Preloader, covering_range};
 use quorate_state::table::LeafRequest;
 
-use super::RequestIds;
+use crate::checkpointer::Checkpointer;
+use crate::reads::PageReads;
+use crate::stage::Context;
 
 /// No on-demand read of leaves begins while this many reads are in flight.
 const LEAF_READS_MAX: usize = 64;
@@ -18,17 +19,8 @@ const LEAF_READS_MAX: usize = 64;
 const EXTENT_READS_MAX: usize = 2;
 /// No on-demand read of leaves begins while at least this many bytes are in flight.
 const READ_BYTES_MAX: usize = 8 << 20;
-/// Prefetching for queued batches pauses while this many leaves are waiting to be read.
-const PREFETCH_QUEUE_MAX: usize = 1024;
 /// Adjacent leaves share a read of up to this many bytes.
 const MERGED_READ_BYTES_MAX: u64 = 128 << 10;
-
-/// An operation that is blocked on leaves. At most one command and one query are blocked at a time.
-#[derive(Clone, Copy, Debug)]
-pub enum Waiter {
-    Command,
-    Query,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeafState {
@@ -53,86 +45,88 @@ pub struct Pager {
     retries: PrefetchSet,
     /// The state of each leaf that is requested but not yet loaded, keyed by offset.
     leaf_states: BTreeMap<u64, LeafState>,
-    /// The reads in flight, keyed by request id.
+    /// The reads in flight, keyed by their ids.
     in_flight: BTreeMap<u64, (ReadKind, PrefetchSet)>,
-    /// The offsets of the leaves that each `Waiter` is blocked on.
-    awaited_offsets: [BTreeSet<u64>; 2],
-    /// The offsets of leaves whose requests have completed. The caller drains this list.
+    /// The offsets of the leaves that clients wait for.
+    urgent_offsets: BTreeSet<u64>,
+    /// The offsets of the leaves whose requests have completed. The stage drains this list.
     pub completed_offsets: Vec<u64>,
     /// Newly found corrupt leaves. The `LeafRepairer` drains this list.
     pub new_corrupt_leaves: PrefetchSet,
     pub loader: LeafLoader,
     /// The start time and the progress of the preloader. It reads the remaining leaves in the background while memory allows.
-    pub preloader: Option<(Nanos, Preloader)>,
+    preloader: Option<(Nanos, Preloader)>,
     extent_reads_in_flight: usize,
     bytes_in_flight: usize,
 }
 
 impl Pager {
-    pub fn is_blocked(&self, waiter: Waiter) -> bool {
-        !self.awaited_offsets[waiter as usize].is_empty()
+    pub fn preload_at(&mut self, start_time: Nanos) {
+        self.preloader = Some((start_time, Preloader::new()));
     }
 
-    pub fn has_waiter_for(&self, offset: u64) -> bool {
-        self.awaited_offsets.iter().any(|awaited_offsets| awaited_offsets.contains(&offset))
+    pub fn is_urgent(&self, offset: u64) -> bool {
+        self.urgent_offsets.contains(&offset)
     }
 
     pub fn is_corrupt(&self, offset: u64) -> bool {
         self.leaf_states.get(&offset) == Some(&LeafState::Corrupt)
     }
 
-    /// Requests these leaves ahead of all others. `waiter`, if given, is blocked until they are loaded.
-    pub fn request_urgent(&mut self, waiter: Option<Waiter>, leaves: &[LeafRequest]) {
-        for leaf in leaves.iter().rev() {
-            if *self.leaf_states.entry(leaf.offset()).or_insert(LeafState::Queued) == LeafState::Queued {
-                self.queue.push_front(*leaf);
-            }
-            waiter.into_iter().for_each(|waiter| _ = self.awaited_offsets[waiter as usize].insert(leaf.offset()));
-        }
-    }
-
-    /// Requests leaves that will be needed soon.
-    pub fn prefetch(&mut self, leaves: &[LeafRequest]) {
+    /// Requests `leaves`, and moves the requested leaves that are `urgent` ahead of all others.
+    pub fn request(&mut self, leaves: &[LeafRequest], urgent: &[LeafRequest]) {
         for leaf in leaves {
             self.leaf_states.entry(leaf.offset()).or_insert_with(|| {
                 self.queue.push_back(*leaf);
                 LeafState::Queued
             });
         }
-    }
-
-    pub fn can_prefetch(&self) -> bool {
-        self.queue.len() < PREFETCH_QUEUE_MAX
+        for leaf in urgent.iter().rev() {
+            if let Some(state) = self.leaf_states.get(&leaf.offset())
+                && self.urgent_offsets.insert(leaf.offset())
+                && *state == LeafState::Queued
+            {
+                self.queue.push_front(*leaf);
+            }
+        }
     }
 
     /// Completes the request for a leaf that is now in memory or no longer part of its table.
     pub fn complete(&mut self, offset: u64) {
-        if self.leaf_states.remove(&offset).is_some() {
-            self.awaited_offsets.iter_mut().for_each(|awaited_offsets| _ = awaited_offsets.remove(&offset));
-            self.completed_offsets.push(offset);
-        }
+        self.leaf_states.remove(&offset);
+        self.urgent_offsets.remove(&offset);
+        self.completed_offsets.push(offset);
     }
 
-    /// Returns the next disk read to issue for the requested leaves.
-    pub fn next_read(&mut self, root: &Arc<Root>, request_ids: &mut RequestIds) -> Option<StoreIn> {
+    /// Starts the reads of the requested leaves, and continues the preload. Returns the time of the next poll.
+    pub fn poll(&mut self, cx: &mut Context, checkpointer: &Checkpointer) -> Nanos {
+        let Some(root) = &checkpointer.root else { return Nanos::MAX };
+        self.read_requested(root, &mut cx.reads);
+        let deadline = self.preload(cx, root, checkpointer);
+        if self.completed_offsets.is_empty() { deadline } else { cx.now }
+    }
+
+    fn read_requested(&mut self, root: &Arc<Root>, reads: &mut PageReads) {
         while self.in_flight.len() < LEAF_READS_MAX && self.bytes_in_flight < READ_BYTES_MAX {
             let (kind, mut leaves) = match self.retries.pop() {
                 Some(leaf) => (ReadKind::Retry, vec![leaf]),
-                None => (ReadKind::Initial, self.next_run()?),
+                None => (ReadKind::Initial, self.next_run()),
             };
+            if leaves.is_empty() {
+                return;
+            }
             // Skip leaves that are no longer in the checkpoint. If a leaf has changed since it was requested, its extent may have
             // been freed.
             leaves.extract_if(.., |leaf| !is_in_checkpoint(root, leaf)).for_each(|leaf| self.complete(leaf.offset()));
             match leaves.windows(2).all(|pair| pair[0].leaf_ref.location.can_coalesce(pair[1].leaf_ref.location)) {
-                true if !leaves.is_empty() => return Some(self.start_read(kind, leaves, root, request_ids)),
+                true if !leaves.is_empty() => self.start_read(kind, leaves, root, reads),
                 _ => self.retries.append(&mut leaves),
             }
         }
-        None
     }
 
-    /// Dequeues the next run of leaves that a single read can cover. Returns `None` if the queue is empty.
-    fn next_run(&mut self) -> Option<PrefetchSet> {
+    /// Dequeues the next run of leaves that a single read can cover. The run is empty if the queue is.
+    fn next_run(&mut self) -> PrefetchSet {
         let mut run = PrefetchSet::new();
         let can_merge = |run: &PrefetchSet, next: &LeafRequest| {
             run.last().is_none_or(|last| {
@@ -147,51 +141,46 @@ impl Pager {
                 run.push(leaf);
             }
         }
-        (!run.is_empty()).then_some(run)
+        run
     }
 
-    fn start_read(
-        &mut self,
-        kind: ReadKind,
-        leaves: PrefetchSet,
-        root: &Arc<Root>,
-        request_ids: &mut RequestIds,
-    ) -> StoreIn {
-        let (request_id, (offset, len)) = (request_ids.next(), covering_range(&leaves));
-        self.in_flight.insert(request_id, (kind, leaves));
+    fn start_read(&mut self, kind: ReadKind, leaves: PrefetchSet, root: &Arc<Root>, reads: &mut PageReads) {
+        let (offset, len) = covering_range(&leaves);
+        self.in_flight.insert(reads.start(root, offset, len), (kind, leaves));
         self.bytes_in_flight += len;
-        StoreIn::PagesRead { request_id, root: root.clone(), offset, len }
     }
 
-    /// Scans part of the checkpoint index for leaves to preload. Returns true if more remains.
-    pub fn prepare_preload(&mut self, checkpoint_index: &CheckpointIndex) -> bool {
-        checkpoint_index.has_index()
-            && self.preloader.as_mut().is_some_and(|(_, preloader)| preloader.scan_index(checkpoint_index))
-    }
-
-    /// Returns the next background read to issue.
-    pub fn next_preload_read(&mut self, root: &Arc<Root>, request_ids: &mut RequestIds) -> Option<StoreIn> {
-        self.preloader.take_if(|(_, preloader)| preloader.is_done());
-        let (_, preloader) = self.preloader.as_mut().filter(|_| self.extent_reads_in_flight < EXTENT_READS_MAX)?;
-        let retain_in_checkpoint = |mut leaves: PrefetchSet| {
+    fn preload(&mut self, cx: &mut Context, root: &Arc<Root>, checkpointer: &Checkpointer) -> Nanos {
+        let progress = checkpointer.schedule.progress;
+        self.preloader.take_if(|(_, preloader)| progress.is_memory_low || preloader.is_done());
+        // The replay gets all disk bandwidth, because clients are waiting for it.
+        let may_preload = progress.has_replayed && checkpointer.index.has_index();
+        let Some((start_time, preloader)) = self.preloader.as_mut().filter(|_| may_preload) else { return Nanos::MAX };
+        if *start_time > cx.now || preloader.scan_index(&checkpointer.index) {
+            return *start_time;
+        }
+        let groups = std::iter::from_fn(|| preloader.next_group()).filter_map(|mut leaves| {
             leaves.retain(|leaf| is_in_checkpoint(root, leaf));
             (!leaves.is_empty()).then_some(leaves)
-        };
-        let leaves = std::iter::from_fn(|| preloader.next_group()).find_map(retain_in_checkpoint)?;
-        self.extent_reads_in_flight += 1;
-        Some(self.start_read(ReadKind::Background, leaves, root, request_ids))
+        });
+        for leaves in Vec::from_iter(groups.take(EXTENT_READS_MAX - self.extent_reads_in_flight)) {
+            self.extent_reads_in_flight += 1;
+            self.start_read(ReadKind::Background, leaves, root, &mut cx.reads);
+        }
+        Nanos::MAX
     }
 
-    /// Handles a completed read. `bytes` is empty if the read failed. Returns the number of leaves that the read covered.
-    pub fn on_read(&mut self, parts: &mut impl StateParts, request_id: u64, bytes: &[u8]) -> usize {
-        let Some((kind, leaves)) = self.in_flight.remove(&request_id) else { return 0 };
+    /// Handles a completed read. `bytes` is empty if the read failed. Returns false if another component has started the read.
+    pub fn on_read(&mut self, cx: &Context, read_id: u64, bytes: &[u8]) -> bool {
+        let Some((kind, leaves)) = self.in_flight.remove(&read_id) else { return false };
+        cx.config.volume.checkpoints.leaf_reads.add(leaves.len() as u64);
         self.extent_reads_in_flight -= usize::from(kind == ReadKind::Background);
         let (offset, len) = covering_range(&leaves);
         self.bytes_in_flight -= len;
         for &leaf in &leaves {
-            match (self.loader.load(parts, leaf, offset, bytes), kind) {
+            match (self.loader.load(leaf, offset, bytes), kind) {
                 (Ok(()), _) => self.complete(leaf.offset()),
-                (Err(_), ReadKind::Background) => self.prefetch(&[leaf]),
+                (Err(_), ReadKind::Background) => self.request(&[leaf], &[]),
                 (Err(_), ReadKind::Initial) => self.retries.push(leaf),
                 (Err(_), ReadKind::Retry) => {
                     self.leaf_states.insert(leaf.offset(), LeafState::Corrupt);
@@ -199,7 +188,7 @@ impl Pager {
                 }
             }
         }
-        leaves.len()
+        true
     }
 }
 

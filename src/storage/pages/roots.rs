@@ -6,13 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_base::ports::{Disk, DiskFault, File};
+use quorate_base::ports::File;
 use quorate_base::{Block, BlockMut, Build, ClusterId, Index, PAGE, checksum};
 use quorate_journal::message::Base;
 use quorate_journal::pages::Root;
 use quorate_journal::snapshot::{Trailer, encode_seal};
 
-use super::ops::{DiskOps, Op};
+use crate::disk::{DiskQueue, Op, OpResult, Request};
 
 /// An operation on a root file. The steps of a write are listed in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +30,6 @@ pub enum Step {
     Remove(File),
 }
 
-#[derive(Debug)]
 pub struct RootFiles {
     cluster: ClusterId,
     /// The valid file for each index. `keep` replaces it with the newly written file from `new_files`.
@@ -41,8 +40,7 @@ pub struct RootFiles {
     writers: BTreeMap<Index, FileWriter>,
     /// Files that are being removed. Their names are not reused until the removal completes.
     pending_removals: BTreeSet<File>,
-    /// Whether the last checkpoint failed because the disk was full.
-    is_disk_full: bool,
+    unsubmitted: Vec<(Step, File, Request)>,
 }
 
 /// A root file that is being written. It always has exactly one operation in flight.
@@ -61,9 +59,9 @@ struct FileWriter {
 impl RootFiles {
     /// Starts tracking the existing `files`. If two files have the same index, the later entry is used, and the earlier file may
     /// be overwritten.
-    pub fn new(cluster: ClusterId, files: Vec<File>) -> RootFiles {
+    pub fn new(cluster: ClusterId, files: &[File]) -> RootFiles {
         let (mut by_index, mut duplicates) = (BTreeMap::new(), BTreeSet::new());
-        for file in files {
+        for &file in files {
             duplicates.extend(file.snapshot_index().and_then(|index| by_index.insert(index, file)));
         }
         RootFiles {
@@ -73,27 +71,20 @@ impl RootFiles {
             new_files: BTreeMap::new(),
             writers: BTreeMap::new(),
             pending_removals: BTreeSet::new(),
-            is_disk_full: false,
+            unsubmitted: Vec::new(),
         }
     }
 
-    /// Whether the last checkpoint ran out of disk space.
-    pub fn is_disk_full(&self) -> bool {
-        self.is_disk_full
-    }
-
-    pub fn record_disk_full(&mut self, is_out_of_space: bool) {
-        self.is_disk_full |= is_out_of_space;
+    pub fn submit(&mut self, disk: &mut DiskQueue) {
+        for (step, file, request) in self.unsubmitted.drain(..) {
+            let index = file.snapshot_index().expect("a root file has an index");
+            disk.push(Op::Write(super::Step::Root(index, step)), file, request);
+        }
     }
 
     /// Lists the root files that are being written or removed, for diagnostics.
     pub fn describe(&self) -> String {
         format!("writing roots {:?}, removing {:?}", self.writers.keys(), self.pending_removals)
-    }
-
-    /// The most recently written root file of the checkpoint at `index`.
-    pub fn file_for(&self, index: Index) -> File {
-        self.new_files.get(&index).or(self.files.get(&index)).copied().unwrap_or(File::Snapshot(index))
     }
 
     /// Each log index has two possible names for its root file. Returns the name that the valid file for `index` does not use.
@@ -105,35 +96,34 @@ impl RootFiles {
     }
 
     /// Keeps the newest file for this index, and removes the older file.
-    pub fn keep(&mut self, index: Index, ops: &mut DiskOps, disk: &mut impl Disk) {
+    pub fn keep(&mut self, index: Index) {
         let old_files = self.new_files.remove(&index).and_then(|new_file| self.files.insert(index, new_file));
         let duplicates = self.duplicates.extract_if(.., |file| file.snapshot_index() == Some(index));
         let old_files: Vec<File> = old_files.into_iter().chain(duplicates).collect();
-        old_files.into_iter().for_each(|name| self.remove_file(name, ops, disk));
+        old_files.into_iter().for_each(|name| self.remove_file(name));
     }
 
     /// Removes the newest file for this index, and keeps the older file.
-    pub fn discard(&mut self, index: Index, ops: &mut DiskOps, disk: &mut impl Disk) {
+    pub fn discard(&mut self, index: Index) {
         if let Some(writer) = self.writers.get_mut(&index) {
             writer.is_aborted = true;
         } else if let Some(name) = self.new_files.remove(&index) {
-            self.remove_file(name, ops, disk);
+            self.remove_file(name);
         }
     }
 
     /// Removes all files of this index.
-    pub fn remove(&mut self, index: Index, ops: &mut DiskOps, disk: &mut impl Disk) {
-        self.discard(index, ops, disk);
-        self.keep(index, ops, disk);
+    pub fn remove(&mut self, index: Index) {
+        self.discard(index);
+        self.keep(index);
         if let Some(name) = self.files.remove(&index) {
-            self.remove_file(name, ops, disk);
+            self.remove_file(name);
         }
     }
 
-    fn remove_file(&mut self, name: File, ops: &mut DiskOps, disk: &mut impl Disk) {
+    fn remove_file(&mut self, name: File) {
         self.pending_removals.insert(name);
-        let index = name.snapshot_index().expect("a root file has an index");
-        ops.remove(Op::Root(index, Step::Remove(name)), name, disk);
+        self.unsubmitted.push((Step::Remove(name), name, Request::Remove));
     }
 
     /// Whether a new file for this index can be started now. Aborts any earlier attempt, which must end first.
@@ -146,7 +136,7 @@ impl RootFiles {
     }
 
     /// Starts to write and seal `root`, and returns the name of its file. Call `prepare_write` first.
-    pub fn write(&mut self, base: Base, root: &Root, ops: &mut DiskOps, disk: &mut impl Disk) -> File {
+    pub fn write(&mut self, base: Base, root: &Root) -> File {
         let (index, name) = (base.index, self.unused_name(base.index));
         let (data, seal) = (Block::from_slice(root.encode().padded()), encode_seal(&base));
         let trailer = Trailer {
@@ -164,23 +154,16 @@ impl RootFiles {
         let writer = FileWriter { name, data, footer: footer.freeze(), is_aborted: false };
         assert!(self.writers.insert(index, writer).is_none(), "the root at {index} is already being written");
         if self.new_files.remove(&index).is_some() || self.duplicates.remove(&name) {
-            ops.remove(Op::Root(index, Step::RemoveStale), name, disk);
+            self.unsubmitted.push((Step::RemoveStale, name, Request::Remove));
         } else {
-            ops.create(Op::Root(index, Step::Create), name, 0, disk);
+            self.unsubmitted.push((Step::Create, name, Request::Create));
         }
         name
     }
 
     /// Handles a completed operation, and starts the next operation. When the write of a root ends, returns whether the file is
     /// sealed and intact. A failed write, for example on a full disk, fails only the checkpoint and not the log.
-    pub fn on_disk(
-        &mut self,
-        index: Index,
-        step: Step,
-        result: Result<Option<Block>, DiskFault>,
-        ops: &mut DiskOps,
-        disk: &mut impl Disk,
-    ) -> Option<bool> {
+    pub fn on_disk(&mut self, index: Index, step: Step, result: OpResult) -> Option<bool> {
         if let Step::Remove(name) = step {
             self.pending_removals.remove(&name);
             return None; // A file that could not be removed is found at the next start.
@@ -189,40 +172,38 @@ impl RootFiles {
         let (name, length) = (*name, data.len() as u64);
         let read_back = match result {
             _ if *is_aborted => {
-                self.abandon(index, name, ops, disk);
+                self.abandon(index, name);
                 return None;
             }
             Ok(block) => block,
             Err(fault) => {
                 tracing::error!("{fault}; the checkpoint at {index} is abandoned, the log is kept");
-                self.is_disk_full |= fault.is_out_of_space();
-                self.abandon(index, name, ops, disk);
+                self.abandon(index, name);
                 return Some(false);
             }
         };
-        let op = |step| Op::Root(index, step);
         let matches = |written: &Block| read_back.as_deref() == Some(&written[..]);
-        match step {
-            Step::RemoveStale => ops.create(op(Step::Create), name, 0, disk),
-            Step::Create => ops.write_at(op(Step::Write), name, 0, data.clone(), disk),
-            Step::Write => ops.read(op(Step::Verify), name, 0, data.len(), disk),
-            Step::Verify if matches(data) => ops.truncate(op(Step::Truncate), name, length, disk),
+        let (next_step, request) = match step {
+            Step::RemoveStale => (Step::Create, Request::Create),
+            Step::Create => (Step::Write, Request::Write { offset: 0, block: data.clone() }),
+            Step::Write => (Step::Verify, Request::Read { offset: 0, len: data.len() }),
+            Step::Verify if matches(data) => (Step::Truncate, Request::Truncate { len: length }),
             Step::Verify => return self.finish(index, name, false),
-            Step::Truncate => ops.write_at(op(Step::Seal), name, length, footer.clone(), disk),
-            Step::Seal => ops.read(op(Step::VerifySeal), name, length, footer.len(), disk),
+            Step::Truncate => (Step::Seal, Request::Write { offset: length, block: footer.clone() }),
+            Step::Seal => (Step::VerifySeal, Request::Read { offset: length, len: footer.len() }),
             Step::VerifySeal => return self.finish(index, name, matches(footer)),
             Step::Remove(_) => unreachable!("handled above"),
-        }
+        };
+        self.unsubmitted.push((next_step, name, request));
         None
     }
 
-    fn abandon(&mut self, index: Index, name: File, ops: &mut DiskOps, disk: &mut impl Disk) {
+    fn abandon(&mut self, index: Index, name: File) {
         self.writers.remove(&index);
-        self.remove_file(name, ops, disk);
+        self.remove_file(name);
     }
 
     fn finish(&mut self, index: Index, name: File, is_intact: bool) -> Option<bool> {
-        self.is_disk_full &= !is_intact;
         self.writers.remove(&index);
         // A file that failed verification stays until it is discarded, and is never read.
         self.new_files.insert(index, name);

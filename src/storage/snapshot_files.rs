@@ -13,7 +13,7 @@ use quorate_journal::snapshot::{self, SealedSnapshot, SnapshotFileError};
 use quorate_journal::{Log, OpenError};
 use quorate_state::snapshot as state;
 
-use crate::checkpoints::{self, ConvertError};
+use crate::convert::{self, ConvertError};
 
 /// The checkpoints to load from, and the files to keep until a state is loaded.
 #[derive(Debug, Default)]
@@ -22,8 +22,6 @@ pub struct SnapshotFiles {
     pub usable: Vec<(Base, Arc<Root>)>,
     /// The indexes of the files from which the state cannot be loaded.
     pub unusable: Vec<Index>,
-    /// All root files and snapshot files. If two have the same index, the preferred file comes last.
-    pub files: Vec<File>,
     pub pages: PageFiles,
     /// Files that hold a snapshot instead of a root, and from which the log continues. The oldest comes first.
     snapshots: Vec<(File, Base)>,
@@ -34,7 +32,9 @@ pub struct SnapshotFiles {
 pub struct PageFiles {
     /// The number and the length of each page file.
     pub files: Vec<(u32, u64)>,
-    /// The root files, each with its decoded root.
+    /// All root files and snapshot files. If two have the same index, the preferred file comes last.
+    pub root_files: Vec<File>,
+    /// The readable root files, each with its decoded root.
     pub roots: Vec<(File, Arc<Root>)>,
     /// The files that are named like root files, but were not read or could not be read. Each of them may be a root.
     pub unread: Vec<File>,
@@ -49,7 +49,7 @@ pub fn scan(disk: &mut impl BlockingDisk, cluster: ClusterId, log: &Log) -> Resu
     }
     for &(file, base) in snapshot_files.snapshots.iter().rev() {
         tracing::info!("converting {file} into a checkpoint");
-        match checkpoints::replace_snapshot_file(disk, cluster, file, base, log.params().extent_bytes()) {
+        match convert::replace_snapshot_file(disk, cluster, file, base, log.params().extent_bytes()) {
             Ok(()) => break,
             // An unreadable or damaged snapshot does not prevent the start, because a peer can supply the state.
             Err(ConvertError::Disk(fault)) if fault.file != file => return Err(fault.into()),
@@ -86,7 +86,7 @@ fn list_snapshot_files(
         }
         let best_file = *candidates.last().expect("there is at least one entry");
         snapshot_files.pages.unread.extend(candidates.iter().filter(|file| **file != best_file));
-        snapshot_files.files.extend(candidates);
+        snapshot_files.pages.root_files.extend(candidates);
         match read_info(disk, cluster, best_file) {
             Ok((base, Some(root))) => {
                 snapshot_files.pages.roots.push((best_file, root.clone()));

@@ -1,0 +1,166 @@
+//! Connects the replica and the peers to the storage stage.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use quorate_base::{Index, Nanos, NodeId};
+use quorate_journal::message::{Base, StoreIn};
+use quorate_journal::pages::Root;
+use quorate_replica::{Msg, PART_BYTES};
+use quorate_storage::LoadError;
+use quorate_storage::message::{ReceiveEvent, StorageIn, StorageOut};
+
+use super::Order;
+
+#[derive(Debug, Default)]
+pub(super) struct Transfers {
+    /// The id of the current attempt to receive a delta. The storage stage's messages about earlier attempts are dropped.
+    attempt_id: u32,
+    /// The index of the checkpoint being received.
+    receiving: Option<Index>,
+    /// The root of the received checkpoint, until the replica asks for its load.
+    sealed_root: Option<Arc<Root>>,
+}
+
+impl Order {
+    pub(super) fn send_to_storage(&mut self, message: StorageIn) {
+        self.channels.storage.0.send_or_queue(message);
+    }
+
+    pub(super) fn drain_storage_events(&mut self, now: Nanos) {
+        while let Some(event) = self.channels.storage.1.try_recv() {
+            // The event may refer to a load or a batch that the apply stage has only just reported.
+            self.drain_apply_events(now);
+            self.on_storage_event(now, event);
+            self.execute_effects(now);
+        }
+    }
+
+    fn on_storage_event(&mut self, now: Nanos, event: StorageOut) {
+        match event {
+            StorageOut::CheckpointStarted { index } => {
+                self.snapshots.on_started(index, self.replica.log().bytes_above(index));
+                self.replica.on_snapshot_started(index);
+                self.execute_effects(now);
+                let is_sole_voter = self.replica.config().majority() == 1;
+                self.send_to_storage(StorageIn::CheckpointConfirmed { is_sole_voter });
+            }
+            StorageOut::CheckpointSaved { base, root } => {
+                self.snapshots.add(root);
+                self.snapshots.is_requested = false;
+                self.disk_space.postpone_transfer(now);
+                self.replica.on_snapshot_saved(now, base);
+            }
+            StorageOut::CheckpointFailed => {
+                self.snapshots.is_requested = false;
+                self.snapshots.not_before = now.plus(self.disk_space.snapshot_backoff());
+                self.replica.on_snapshot_failed();
+                self.transfer_if_full(now);
+            }
+            StorageOut::Pacing(pacing) => self.send_to_store(StoreIn::Pacing(pacing)),
+            StorageOut::DiskFull(is_full) => self.disk_space.lacks_checkpoint_space = is_full,
+            StorageOut::LoadFailed { base, error, has_dropped_state } => {
+                if has_dropped_state {
+                    self.replica.on_state_dropped(now);
+                }
+                self.on_load_failed(now, base, &error);
+            }
+            StorageOut::ReceiveProgress(attempt_id, event) => self.on_receive_event(now, attempt_id, event),
+            StorageOut::DeltaPart { to, index, part, bytes } => {
+                let (epoch, offset) = (self.replica.promised(), part * PART_BYTES as u64);
+                self.outbox.push((to, Msg::SnapshotPart { epoch, index, offset, bytes }));
+            }
+            StorageOut::CheckpointUnreadable { index } => self.replica.on_unreadable_snapshot(now, index),
+            StorageOut::LeafRequest { offset, request } => self.broadcast(&Msg::LeafRequest { offset, request }),
+            StorageOut::LeafResponse { to, offset, bytes } => {
+                self.outbox.push((to, Msg::LeafResponse { offset, bytes }))
+            }
+        }
+    }
+
+    /// Loads the newest snapshot that has not been tried yet. The committed batches after it are then replayed. Returns false if
+    /// no snapshot is left.
+    pub(super) fn load_next_snapshot(&mut self) -> bool {
+        let Some((base, root)) = self.snapshots.load_candidates.pop() else { return false };
+        self.apply_feed.is_loading = true;
+        self.send_to_storage(StorageIn::Load { base, root, is_local: true });
+        true
+    }
+
+    /// Falls back to an older local snapshot, to a replay of the whole log, or to a peer's snapshot.
+    fn on_load_failed(&mut self, now: Nanos, base: Base, error: &LoadError) {
+        let error = format!("the checkpoint at {} cannot be loaded: {error}", base.index);
+        self.snapshots.remove(base.index);
+        if self.replica.is_loading_state() && self.load_next_snapshot() {
+            return tracing::error!("{error}; loading an older checkpoint");
+        }
+        tracing::error!("{error}; the state will be rebuilt from the log or fetched from a peer");
+        if self.replica.is_loading_state() && self.replica.log().base().index.0 == 0 {
+            self.replica.on_snapshot_loaded(now, Base::default());
+        } else {
+            self.replica.on_load_failed(now, base.index, &error);
+        }
+        self.apply_feed.is_loading = self.replica.is_stateless();
+    }
+
+    /// Handles a peer's request for part of a checkpoint delta. Transfers survive leader changes.
+    pub(super) fn on_delta_request(&mut self, now: Nanos, from: NodeId, index: Index, since: Index, offset: u64) {
+        self.replica.on_fetch_progress(now, from, index);
+        if let Some(root) = self.snapshots.root(index) {
+            self.send_to_storage(StorageIn::SendDeltaPart { to: from, root, since, part: offset / PART_BYTES as u64 });
+        }
+    }
+
+    pub(super) fn begin_receiving(&mut self, base: Base) {
+        self.transfers.attempt_id += 1;
+        self.transfers.receiving = Some(base.index);
+        self.send_to_storage(StorageIn::ReceiveDelta { attempt_id: self.transfers.attempt_id, base });
+    }
+
+    pub(super) fn load_received(&mut self, base: Base) {
+        let root = self.transfers.sealed_root.take().expect("the replica loads a checkpoint when its root is sealed");
+        self.transfers.receiving = None;
+        self.snapshots.add(root.clone());
+        self.apply_feed.is_loading = true;
+        self.send_to_storage(StorageIn::Load { base, root, is_local: false });
+    }
+
+    pub(super) fn discard_received(&mut self, index: Index) {
+        self.transfers.receiving = None;
+        self.snapshots.remove(index);
+        self.send_to_storage(StorageIn::DiscardReceived(index));
+    }
+
+    fn on_receive_event(&mut self, now: Nanos, attempt_id: u32, event: ReceiveEvent) {
+        let Some(index) = self.transfers.receiving.filter(|_| attempt_id == self.transfers.attempt_id) else {
+            return;
+        };
+        match event {
+            ReceiveEvent::NeedsChangesSince(since) => self.replica.on_ready_for_delta(now, since),
+            ReceiveEvent::PartConsumed => self.replica.on_part_written(index),
+            ReceiveEvent::Received => self.replica.on_delta_received(),
+            ReceiveEvent::Sealed(root) => {
+                self.transfers.sealed_root = Some(root);
+                self.replica.on_fetched_snapshot(now, index, true);
+            }
+            ReceiveEvent::Failed => _ = self.replica.on_fetched_snapshot(now, index, false),
+        }
+    }
+
+    /// Tells the storage stage about leaves that other threads have found damaged during blocking reads. Those threads cannot wake
+    /// that stage, so the order stage, which runs at least once per heartbeat, polls for their reports.
+    pub(super) fn forward_damage_reports(&mut self) {
+        let volume = &self.disk_space.volume;
+        if volume.has_damage_reports.load(Ordering::Relaxed) && volume.has_damage_reports.swap(false, Ordering::Acquire)
+        {
+            let leaves = std::mem::take(&mut volume.damage().reported);
+            self.send_to_storage(StorageIn::LeavesDamaged(leaves));
+        }
+    }
+
+    pub(super) fn broadcast(&mut self, msg: &Msg) {
+        let node_id = self.replica.node_id();
+        let peers = self.replica.config().members().iter().map(|member| member.id).filter(|&id| id != node_id);
+        self.outbox.extend(peers.map(|id| (id, msg.clone())));
+    }
+}

@@ -1,0 +1,194 @@
+//! The operations that checkpoints, eviction and repair need on the tables themselves.
+//!
+//! One thread owns the tables, and another may own the [`CheckpointIndex`](super::CheckpointIndex). Commands can change a leaf
+//! between a lookup in the index and the operation that uses the result. Each operation therefore checks the leaf again.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use super::manifest::Part;
+use super::{ColdLeaves, IndexedLeaf, LeafReader, PartId, StateParts, SummaryFn, split_key};
+use crate::history;
+use crate::table::{FIRST_GENERATION, KeyList, LeafImage, SavedLeaf};
+
+/// The number of inner nodes that one call of `collect` visits. That takes about a quarter of a millisecond when the table is far
+/// larger than the CPU's caches.
+const NODES_PER_STEP: usize = 64;
+
+/// Tracks which generation of each table is on disk. The thread that owns the tables owns this value.
+pub struct SavedTables {
+    /// The current generation of all tables. If a table's generation differs, a command has replaced that table, and the index no
+    /// longer describes it.
+    generation: u32,
+    /// The newest generation on disk for each table. A table that is not listed must be written in full.
+    saved_generations: BTreeMap<PartId, u32>,
+    /// The tables that may have changed leaves which the checkpoint in progress has not collected yet.
+    uncollected_tables: VecDeque<PartId>,
+    /// The hand of the CLOCK eviction algorithm: a position in `saved_generations`, and a key of that table.
+    clock_hand: (usize, Vec<u8>),
+}
+
+/// The state at the start of a checkpoint, without its leaves.
+#[derive(Default)]
+pub struct CheckpointStart {
+    pub(super) tables: Vec<(PartId, Option<SummaryFn>)>,
+    /// The tables that must be written in full.
+    pub(super) unsaved_tables: Vec<PartId>,
+    pub(super) parts: Vec<Part>,
+    pub(super) stale_keys: Vec<(PartId, KeyList)>,
+    pub(super) blocks: Vec<(PartId, triomphe::Arc<history::Block>)>,
+    pub(super) changed_bytes: u64,
+}
+
+/// Some of the changed leaves, as they were at the start of the checkpoint.
+pub struct ChangedLeaves {
+    pub(super) leaves: Vec<(PartId, LeafImage)>,
+    pub(super) is_last: bool,
+}
+
+/// A command has replaced a table before its leaves were collected. The checkpoint must be abandoned.
+#[derive(Debug)]
+pub struct TableReplaced;
+
+/// The current state of some leaves that the index lists.
+pub struct FoundLeaves(pub(super) Vec<SavedLeaf>);
+
+impl Default for SavedTables {
+    /// Describes a state that has no checkpoint yet.
+    fn default() -> SavedTables {
+        let (saved_generations, uncollected_tables, clock_hand) = Default::default();
+        SavedTables { generation: FIRST_GENERATION, saved_generations, uncollected_tables, clock_hand }
+    }
+}
+
+impl SavedTables {
+    /// Describes tables that were just opened from a checkpoint.
+    pub(super) fn opened(tables: Vec<PartId>) -> SavedTables {
+        let saved_generations = tables.into_iter().map(|id| (id, FIRST_GENERATION)).collect();
+        SavedTables { generation: FIRST_GENERATION + 1, saved_generations, ..SavedTables::default() }
+    }
+
+    /// The newest generation of this table that is on disk; `None` if the index does not describe the table.
+    fn saved_generation(&self, id: PartId, parts: &mut impl StateParts) -> Option<u32> {
+        self.saved_generations.get(&id).copied().filter(|_| parts.table(id).generation() == self.generation)
+    }
+
+    /// Ends the current generation. The result must reach `CheckpointWriter::begin`, even if the checkpoint is then abandoned.
+    pub fn begin_checkpoint(&mut self, parts: &mut impl StateParts) -> CheckpointStart {
+        assert!(!parts.is_busy(), "a checkpoint begins during a command");
+        let mut start = CheckpointStart { tables: parts.tables(), ..CheckpointStart::default() };
+        for &(id, summary_fn) in &start.tables {
+            let saved_generation = self.saved_generation(id, parts).unwrap_or_else(|| {
+                self.saved_generations.remove(&id);
+                start.unsaved_tables.push(id);
+                0
+            });
+            let table = parts.table(id);
+            start.changed_bytes += table.dirty_stats().bytes;
+            start.stale_keys.push((id, table.begin_generation(self.generation + 1, Some(saved_generation))));
+            let (count, bytes, digest) = (table.len(), table.size_bytes(), table.digest());
+            start.parts.push(Part { id, has_summaries: summary_fn.is_some(), count, bytes, digest });
+        }
+        for (id, history) in parts.histories() {
+            let (count, bytes, digest) = (history.len(), history.size_bytes(), history.digest());
+            start.parts.push(Part { id, has_summaries: false, count, bytes, digest });
+            start.blocks.extend(history.freeze().map(|block| (id, block)));
+        }
+        start.parts.sort_by_key(|part| part.id);
+        self.generation += 1;
+        self.uncollected_tables = start.tables.iter().map(|(id, _)| *id).collect();
+        start
+    }
+
+    /// Whether `collect` has work now. It waits for a command in progress, because that command may still be rolled back.
+    pub fn can_collect(&self, parts: &impl StateParts) -> bool {
+        !self.uncollected_tables.is_empty() && !parts.is_busy()
+    }
+
+    /// Returns the next changed leaves for the checkpoint in progress. Changes no node of a table.
+    pub fn collect(&mut self, parts: &mut impl StateParts) -> Result<ChangedLeaves, TableReplaced> {
+        let mut leaves = Vec::new();
+        for _ in 0..NODES_PER_STEP {
+            let Some(&id) = self.uncollected_tables.front() else { break };
+            let table = parts.table(id);
+            if table.generation() != self.generation {
+                self.uncollected_tables.clear();
+                return Err(TableReplaced);
+            }
+            if table.collect(|image| leaves.push((id, image))) {
+                self.uncollected_tables.pop_front();
+            }
+        }
+        Ok(ChangedLeaves { leaves, is_last: self.uncollected_tables.is_empty() })
+    }
+
+    /// Finds the leaves that the cleaner wants to move. Those that are in memory stay there until the checkpoint is complete.
+    pub fn pin(&self, parts: &mut impl StateParts, leaves: &[IndexedLeaf]) -> FoundLeaves {
+        let pin_leaf = |leaf: &IndexedLeaf| {
+            let found = self.find(parts, leaf);
+            if let SavedLeaf::Resident(_) = found {
+                parts.table(leaf.table_id()).pin(leaf.first_key(), self.generation - 1);
+            }
+            found
+        };
+        FoundLeaves(leaves.iter().map(pin_leaf).collect())
+    }
+
+    fn find(&self, parts: &mut impl StateParts, leaf: &IndexedLeaf) -> SavedLeaf {
+        let Some(saved_generation) = self.saved_generation(leaf.table_id(), parts) else {
+            return SavedLeaf::Superseded;
+        };
+        parts.table(leaf.table_id()).find_saved(leaf.first_key(), leaf.leaf_ref.location, saved_generation)
+    }
+
+    /// Records that the checkpoint in progress is durable. Without a `reader` for that checkpoint, no leaf can be evicted.
+    pub fn commit(&mut self, parts: &mut impl StateParts, reader: Option<Arc<dyn LeafReader>>) {
+        for (id, summary_fn) in parts.tables() {
+            self.saved_generations.insert(id, self.generation - 1);
+            if let Some(reader) = summary_fn.and(reader.clone()) {
+                parts.table(id).attach(id, reader);
+            }
+        }
+    }
+
+    /// Makes the next checkpoint rewrite this leaf. Returns false if the leaf is evicted or a command in progress must finish
+    /// first.
+    pub fn mark_for_rewrite(&self, parts: &mut impl StateParts, leaf: &IndexedLeaf) -> bool {
+        // Wait for the command in progress, because a rollback of that command would undo the mark.
+        if parts.is_busy() && !parts.table(leaf.table_id()).is_attached() {
+            return false;
+        }
+        match self.find(parts, leaf) {
+            SavedLeaf::Resident(_) => parts.table(leaf.table_id()).mark_for_rewrite(leaf.first_key()),
+            SavedLeaf::Evicted(_) => return false,
+            SavedLeaf::Superseded => {}
+        }
+        true
+    }
+
+    /// Adds the unchanged leaves below the next inner node that were not used recently to `cold`. Returns true at the end of a
+    /// sweep over all leaves. Changes no node of a table.
+    pub fn find_cold(&mut self, parts: &mut impl StateParts, cold: &mut ColdLeaves) -> bool {
+        let (position, key) = std::mem::take(&mut self.clock_hand);
+        let mut ids = self.saved_generations.keys().copied().enumerate().skip(position);
+        let Some((position, id)) = ids.find(|(_, id)| parts.table(*id).is_attached()) else { return true };
+        let next_key = self.saved_generation(id, parts).and_then(|saved_generation| {
+            parts.table(id).find_cold(&key, saved_generation, |first_key, bytes| {
+                cold.keys.push(&id, first_key);
+                cold.bytes += bytes as u64;
+            })
+        });
+        self.clock_hand = (position + usize::from(next_key.is_none()), next_key.unwrap_or_default());
+        false
+    }
+
+    /// Evicts the leaves that `CheckpointIndex::locate` has located, unless they were changed or used in the meantime.
+    pub fn evict(&self, parts: &mut impl StateParts, cold: &ColdLeaves) {
+        for (index_key, leaf_ref) in cold.keys.iter().zip(&cold.leaf_refs) {
+            let (id, key) = split_key(index_key);
+            if let Some((leaf_ref, saved_generation)) = leaf_ref.zip(self.saved_generation(id, parts)) {
+                parts.table(id).evict(key, leaf_ref, saved_generation);
+            }
+        }
+    }
+}

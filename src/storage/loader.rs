@@ -1,0 +1,136 @@
+//! Opens a checkpoint from the page files, at startup or after receiving a peer's delta.
+
+use std::sync::Arc;
+
+use quorate_base::ports::{DiskFault, File};
+use quorate_journal::message::Base;
+use quorate_journal::pages::Root;
+use quorate_realms::InconsistentState;
+use quorate_realms::machine::Machine;
+use quorate_state::checkpoint::{
+    CheckpointIndex, CheckpointOpener, CorruptionError, LeafMode, LeafReader, OpenedCheckpoint, ReadTask,
+};
+use quorate_state::snapshot::LoadedPart;
+
+use crate::CheckpointConfig;
+use crate::message::LoadedState;
+use crate::reads::{ReadScheduler, read_blocking};
+use crate::stage::Context;
+
+pub struct LoadedCheckpoint {
+    pub state: LoadedState,
+    pub index: CheckpointIndex,
+    pub root: Arc<Root>,
+}
+
+/// A request to replace the state with a checkpoint.
+pub struct Load {
+    pub base: Base,
+    /// Whether the checkpoint was on this disk at startup.
+    pub is_local: bool,
+    /// Whether the apply stage has stopped serving, so that the load may begin.
+    pub is_paused: bool,
+    pub has_dropped_state: bool,
+    reads: ReadScheduler,
+    opener: Option<Box<CheckpointOpener>>,
+    read_error: Option<CorruptionError>,
+}
+
+/// Why a checkpoint cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    #[error(transparent)]
+    Damaged(#[from] CorruptionError),
+    #[error(transparent)]
+    Inconsistent(#[from] InconsistentState),
+}
+
+impl Load {
+    pub fn new(base: Base, root: Arc<Root>, is_local: bool) -> Load {
+        let reads = ReadScheduler::new(root);
+        Load { base, is_local, is_paused: false, has_dropped_state: false, reads, opener: None, read_error: None }
+    }
+
+    pub fn on_read(&mut self, read_id: u64, bytes: &[u8]) {
+        if let Some(opener) = self.opener.as_deref_mut().filter(|_| self.read_error.is_none()) {
+            self.read_error = self.reads.on_read(opener, read_id, bytes).err();
+        }
+    }
+
+    pub fn has_work(&self) -> bool {
+        self.opener.as_ref().is_some_and(|opener| opener.has_work())
+    }
+
+    /// Runs one step of building the tables. Returns the checkpoint once it is complete.
+    pub fn step(&mut self, cx: &mut Context) -> Result<Option<LoadedCheckpoint>, LoadError> {
+        self.read_error.take().map_or(Ok(()), Err)?;
+        let root = self.reads.root.clone();
+        let mut opener = match self.opener.take() {
+            Some(opener) => opener,
+            None => Box::new(open(&root, self.leaf_mode(&cx.config))?),
+        };
+        if opener.has_work() {
+            opener.step()?;
+        }
+        self.reads.start_reads(&mut *opener, &mut cx.reads);
+        if !opener.is_ready() {
+            self.opener = Some(opener);
+            return Ok(None);
+        }
+        let (state, index) = build_state(self.base, *opener, cx.config.leaf_reader(&root))?;
+        Ok(Some(LoadedCheckpoint { state, index, root }))
+    }
+
+    fn leaf_mode(&self, config: &CheckpointConfig) -> LeafMode {
+        let is_large =
+            self.reads.root.total_bytes() > config.limits.large_state_bytes.min(config.limits.memory_budget / 2);
+        match &config.reader {
+            Some(reader) if self.is_local && reader.needs_full_check() => LeafMode::Verify,
+            Some(_) if is_large => LeafMode::Lazy,
+            _ => LeafMode::Load,
+        }
+    }
+}
+
+fn open(root: &Root, leaf_mode: LeafMode) -> Result<CheckpointOpener, CorruptionError> {
+    CheckpointOpener::new(&root.manifest, root.extent_bytes, root.extents.iter().map(|extent| extent.number), leaf_mode)
+}
+
+fn build_state(
+    base: Base,
+    opener: CheckpointOpener,
+    leaf_reader: Option<Arc<dyn LeafReader>>,
+) -> Result<(LoadedState, CheckpointIndex), LoadError> {
+    let OpenedCheckpoint { mut parts, checkpoint, saved_tables } = opener.finish()?;
+    // Attach the leaf reader before `install`, because a realm may read records while it rebuilds its indexes.
+    for (realm, table_number, part) in &mut parts {
+        if let (LoadedPart::Table(table), Some(leaf_reader)) = (part, &leaf_reader)
+            && checkpoint.paged_tables().any(|id| id == [*realm, *table_number])
+        {
+            table.attach([*realm, *table_number], leaf_reader.clone());
+        }
+    }
+    let mut machine = Machine::new();
+    machine.install(parts)?;
+    Ok((LoadedState { base, machine, saved_tables }, checkpoint))
+}
+
+/// Reads and verifies the whole checkpoint with blocking calls. Tools and tests use this function.
+pub fn load(
+    base: Base,
+    root: &Root,
+    mut read: impl FnMut(File, u64, &mut [u8]) -> Result<(), DiskFault>,
+) -> Result<Machine, LoadError> {
+    let mut opener = open(root, LeafMode::Load)?;
+    loop {
+        while let Some(request) = opener.next_read() {
+            let mut try_read =
+                || opener.on_read(&request, &read_blocking(root, request.offset, request.len, &mut read));
+            try_read().or_else(|_| try_read())?;
+        }
+        if !opener.has_work() {
+            return Ok(build_state(base, opener, None)?.0.machine);
+        }
+        opener.step()?;
+    }
+}

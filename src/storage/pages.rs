@@ -1,0 +1,344 @@
+//! Writes one checkpoint at a time: first its extents into free slots of the page files, and then its root.
+
+mod roots;
+mod slots;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use quorate_base::ports::File;
+use quorate_base::{Block, ClusterId, Index, Nanos, checksum};
+use quorate_journal::message::{Base, CheckpointPacing};
+use quorate_journal::pages::{Extent, Root, locate};
+use roots::RootFiles;
+use slots::Slots;
+
+use crate::disk::{DiskQueue, Op, OpResult, Request};
+use crate::message::StorageOut;
+use crate::snapshot_files::PageFiles;
+
+/// The maximum number of extents being written or verified at once. It is small, because a write to the log may queue behind all
+/// of them on the disk.
+const EXTENTS_IN_FLIGHT_MAX: usize = 8;
+/// The maximum number of extents that are in memory and not yet durable.
+const UNWRITTEN_EXTENTS_MAX: usize = 16;
+/// The minimum write rate of a checkpoint that has a log allowance. Such checkpoints are frequent.
+const FREQUENT_BYTES_PER_SEC: u64 = 16 << 20;
+/// The minimum write rate of any other checkpoint.
+const RARE_BYTES_PER_SEC: u64 = 128 << 20;
+
+/// An operation on a page file or a root file.
+#[derive(Clone, Copy, Debug)]
+pub enum Step {
+    Create(File),
+    /// Writes an extent for the attempt with this id, or reads it back.
+    Extent(u32, Extent),
+    Root(Index, roots::Step),
+}
+
+/// How a local checkpoint is written.
+#[derive(Clone, Copy)]
+pub struct Plan {
+    pub total_bytes: u64,
+    /// Limits how much the log may grow until the checkpoint is complete.
+    pub log_allowance_bytes: Option<u64>,
+    /// Whether each extent is read back before it counts as written.
+    pub verifies_writes: bool,
+}
+
+pub enum Outcome {
+    Sealed { root: Arc<Root>, unverified_extents: Vec<u64> },
+    Failed,
+}
+
+pub struct PageWriter {
+    extent_bytes: u64,
+    page_files: BTreeSet<File>,
+    is_creating_file: bool,
+    slots: Slots,
+    pub root_files: RootFiles,
+    attempt: Option<Attempt>,
+    /// The id of the newest attempt.
+    attempt_id: u32,
+    /// Set at shutdown, so that extents are written at full speed.
+    pub is_stopping: bool,
+    /// Whether a write has found the file system full since the last root was sealed.
+    is_disk_full: bool,
+    pub outbox: Vec<StorageOut>,
+}
+
+/// The checkpoint that is being written.
+struct Attempt {
+    base: Base,
+    /// The earlier checkpoint whose extents this one may reuse.
+    parent: Option<Arc<Root>>,
+    plan: Option<Plan>,
+    started_at: Nanos,
+    /// This many bytes may be written at once. The rest is written at the minimum rate.
+    due_bytes: u64,
+    queue: VecDeque<(u64, Block)>,
+    /// The extents whose writes have started, in order.
+    extents: Vec<Extent>,
+    durable_count: usize,
+    phase: Phase,
+}
+
+enum Phase {
+    Extents,
+    /// All extents are queued. The fields are the numbers of the root's extents, and its manifest.
+    Flushing(Vec<u64>, Vec<u8>),
+    Sealing(Arc<Root>),
+    Sealed(Arc<Root>),
+    Failed,
+}
+
+impl Attempt {
+    fn verifies_writes(&self) -> bool {
+        self.plan.is_none_or(|plan| plan.verifies_writes)
+    }
+
+    fn unwritten_count(&self) -> usize {
+        self.queue.len() + self.extents.len() - self.durable_count
+    }
+
+    fn next_write_at(&self, extent_bytes: u64) -> Nanos {
+        let submitted_bytes = self.extents.len() as u64 * extent_bytes;
+        let Some(plan) = self.plan.filter(|_| submitted_bytes > self.due_bytes) else { return Nanos(0) };
+        let rate = if plan.log_allowance_bytes.is_some() { FREQUENT_BYTES_PER_SEC } else { RARE_BYTES_PER_SEC };
+        self.started_at.plus(Nanos::for_bytes(submitted_bytes, rate))
+    }
+}
+
+impl PageWriter {
+    pub fn new(cluster: ClusterId, extent_bytes: u64, files: PageFiles) -> PageWriter {
+        PageWriter {
+            extent_bytes,
+            page_files: files.files.iter().map(|file| File::Pages(file.0)).collect(),
+            is_creating_file: false,
+            root_files: RootFiles::new(cluster, &files.root_files),
+            slots: Slots::new(extent_bytes, files),
+            attempt: None,
+            attempt_id: 0,
+            is_stopping: false,
+            is_disk_full: false,
+            outbox: Vec::new(),
+        }
+    }
+
+    pub fn describe(&self) -> String {
+        format!(
+            "unwritten extents {:?}, {}",
+            self.attempt.as_ref().map(Attempt::unwritten_count),
+            self.root_files.describe()
+        )
+    }
+
+    /// Begins the checkpoint at `base`. Without a `plan`, it is written at full speed and does not slow down the log.
+    pub fn begin(&mut self, now: Nanos, base: Base, parent: Option<Arc<Root>>, plan: Option<Plan>) {
+        let (queue, extents, phase) = (VecDeque::new(), Vec::new(), Phase::Extents);
+        let attempt =
+            Attempt { base, parent, plan, started_at: now, due_bytes: 0, queue, extents, durable_count: 0, phase };
+        assert!(self.attempt.replace(attempt).is_none(), "two checkpoints are written at once");
+        self.attempt_id += 1;
+        self.slots.refresh(&[]);
+        if let Some(Plan { total_bytes, log_allowance_bytes, .. }) = plan {
+            self.report(CheckpointPacing::Begin { attempt_id: self.attempt_id, total_bytes, log_allowance_bytes });
+        }
+    }
+
+    fn report(&mut self, pacing: CheckpointPacing) {
+        if self.attempt.as_ref().is_some_and(|attempt| attempt.plan.is_some()) {
+            self.outbox.push(StorageOut::Pacing(pacing));
+        }
+    }
+
+    /// Whether the caller should produce another extent.
+    pub fn can_accept(&self) -> bool {
+        self.attempt.as_ref().is_none_or(|attempt| attempt.unwritten_count() < UNWRITTEN_EXTENTS_MAX)
+    }
+
+    pub fn push(&mut self, number: u64, block: Block) {
+        assert_eq!(block.len() as u64, self.extent_bytes, "extent {number} has the wrong size");
+        self.open_attempt().queue.push_back((number, block));
+    }
+
+    /// Writes the root once all extents are durable. `extents` are the numbers of its old and new extents.
+    pub fn finish(&mut self, extents: Vec<u64>, manifest: Vec<u8>) {
+        self.open_attempt().phase = Phase::Flushing(extents, manifest);
+    }
+
+    fn open_attempt(&mut self) -> &mut Attempt {
+        let attempt = self.attempt.as_mut().filter(|attempt| matches!(attempt.phase, Phase::Extents));
+        attempt.expect("the caller has begun a checkpoint, and has checked its outcome")
+    }
+
+    pub fn set_due_bytes(&mut self, attempt_id: u32, bytes: u64) {
+        if let Some(attempt) = self.attempt.as_mut().filter(|_| attempt_id == self.attempt_id) {
+            attempt.due_bytes = attempt.due_bytes.max(bytes);
+        }
+    }
+
+    pub fn unthrottle(&mut self) {
+        self.set_due_bytes(self.attempt_id, u64::MAX);
+    }
+
+    pub fn written_bytes(&self) -> u64 {
+        self.attempt.as_ref().map_or(0, |attempt| attempt.durable_count as u64 * self.extent_bytes)
+    }
+
+    /// Ends the attempt if it has succeeded or failed. The caller must later keep or discard a sealed root.
+    pub fn take_outcome(&mut self) -> Option<Outcome> {
+        let attempt = self.attempt.as_ref()?;
+        match &attempt.phase {
+            Phase::Sealed(root) => {
+                let extents = attempt.extents.iter().filter(|_| !attempt.verifies_writes());
+                let (root, unverified_extents) = (root.clone(), extents.map(|extent| extent.number).collect());
+                self.attempt = None;
+                Some(Outcome::Sealed { root, unverified_extents })
+            }
+            Phase::Failed => {
+                self.cancel();
+                Some(Outcome::Failed)
+            }
+            _ => None,
+        }
+    }
+
+    /// Ends the attempt, if there is one, and removes its root file.
+    pub fn cancel(&mut self) {
+        self.report(CheckpointPacing::End);
+        self.attempt.take().into_iter().for_each(|attempt| self.root_files.discard(attempt.base.index));
+    }
+
+    /// Removes all root files of this index.
+    pub fn remove_root(&mut self, index: Index) {
+        self.root_files.remove(index);
+        if let Some(Attempt { base, phase: phase @ (Phase::Sealing(_) | Phase::Sealed(_)), .. }) = &mut self.attempt
+            && base.index == index
+        {
+            *phase = Phase::Failed;
+        }
+    }
+
+    /// Starts the writes that are due. Returns the next deadline.
+    pub fn poll(&mut self, now: Nanos, disk: &mut DiskQueue) -> Nanos {
+        self.write_root();
+        self.root_files.submit(disk);
+        let Some(attempt) = &mut self.attempt else { return Nanos::MAX };
+        while self.slots.busy.len() < EXTENTS_IN_FLIGHT_MAX && !attempt.queue.is_empty() && !self.is_creating_file {
+            let due_at = attempt.next_write_at(self.extent_bytes);
+            if due_at > now && !self.is_stopping {
+                return due_at;
+            }
+            let (file, offset) = locate(self.slots.next_free(), self.extent_bytes);
+            if !self.page_files.contains(&file) {
+                self.is_creating_file = true;
+                disk.push(Op::Write(Step::Create(file)), file, Request::Create);
+                break;
+            }
+            let (number, block) = attempt.queue.pop_front().expect("checked above");
+            let extent = Extent { number, checksum: checksum::hash64(&block), slot: self.slots.allocate() };
+            attempt.extents.push(extent);
+            disk.push(Op::Write(Step::Extent(self.attempt_id, extent)), file, Request::Write { offset, block });
+        }
+        Nanos::MAX
+    }
+
+    /// The root makes the checkpoint valid, so it must not be written before all extents are durable.
+    fn write_root(&mut self) {
+        let Some(attempt) = self.attempt.as_mut().filter(|attempt| attempt.unwritten_count() == 0) else { return };
+        let (index, Phase::Flushing(numbers, manifest)) = (attempt.base.index, &mut attempt.phase) else { return };
+        if !self.root_files.prepare_write(index) {
+            return;
+        }
+        let mut candidates = attempt.parent.iter().flat_map(|root| &root.extents).chain(&attempt.extents);
+        let mut find_extent = |number: u64| candidates.find(|extent| extent.number == number);
+        let extents =
+            numbers.iter().map(|number| *find_extent(*number).expect("an extent is inherited or new")).collect();
+        let root =
+            Arc::new(Root { index, extent_bytes: self.extent_bytes, extents, manifest: std::mem::take(manifest) });
+        assert!(root.extents.is_sorted_by(|a, b| a.number < b.number), "checkpoint {index} has unsorted extents");
+        self.slots.add_root(self.root_files.write(attempt.base, &root), &root, &attempt.extents);
+        attempt.phase = Phase::Sealing(root);
+        self.report(CheckpointPacing::End);
+    }
+
+    /// Handles a completed operation. A failure, for example on a full disk, fails only the checkpoint and not the log.
+    pub fn on_disk(&mut self, step: Step, result: OpResult, disk: &mut DiskQueue) {
+        if result.as_ref().is_err_and(|fault| fault.is_out_of_space()) {
+            self.set_disk_full(true);
+        }
+        match step {
+            Step::Create(file) => {
+                self.is_creating_file = false;
+                match result {
+                    Ok(_) => _ = self.page_files.insert(file),
+                    Err(fault) => self.fail(&fault),
+                }
+            }
+            Step::Extent(attempt_id, extent) => self.on_extent(attempt_id, extent, result, disk),
+            Step::Root(index, step) => self.on_root_step(index, step, result),
+        }
+    }
+
+    fn on_extent(&mut self, attempt_id: u32, extent: Extent, result: OpResult, disk: &mut DiskQueue) {
+        assert!(self.slots.busy.remove(&extent.slot), "slot {} was released during its write", extent.slot);
+        let Some(attempt) = self.attempt.as_mut().filter(|_| attempt_id == self.attempt_id) else { return };
+        let (file, offset) = locate(extent.slot, self.extent_bytes);
+        match result {
+            Err(fault) => self.fail(&fault),
+            Ok(None) if attempt.verifies_writes() => {
+                self.slots.busy.insert(extent.slot);
+                disk.push(
+                    Op::Write(Step::Extent(attempt_id, extent)),
+                    file,
+                    Request::Read { offset, len: self.extent_bytes as usize },
+                );
+            }
+            Ok(Some(block)) if checksum::hash64(&block) != extent.checksum => {
+                self.fail(&format_args!("{file} at offset {offset} does not hold what was written"));
+            }
+            Ok(_) => {
+                attempt.durable_count += 1;
+                self.report(CheckpointPacing::Written(self.written_bytes()));
+            }
+        }
+    }
+
+    fn on_root_step(&mut self, index: Index, step: roots::Step, result: OpResult) {
+        let removed_file = match (step, &result) {
+            // A root that could not be removed keeps its slots, because the next startup will find it.
+            (roots::Step::Remove(file), Ok(_)) => Some(file),
+            // Forget the file now, because a file that was never created will not be reported as removed.
+            (roots::Step::Create, Err(_)) => Some(self.root_files.unused_name(index)),
+            _ => None,
+        };
+        if let Some(file) = removed_file {
+            self.slots.on_removed(file);
+            self.attempt.iter().for_each(|attempt| self.slots.refresh(&attempt.extents));
+        }
+        if let Some(is_intact) = self.root_files.on_disk(index, step, result)
+            && let Some(attempt) = &mut self.attempt
+            && let Phase::Sealing(root) = &attempt.phase
+        {
+            attempt.phase = if is_intact { Phase::Sealed(root.clone()) } else { Phase::Failed };
+            self.set_disk_full(self.is_disk_full && !is_intact);
+        }
+    }
+
+    fn set_disk_full(&mut self, is_full: bool) {
+        if std::mem::replace(&mut self.is_disk_full, is_full) != is_full {
+            self.outbox.push(StorageOut::DiskFull(is_full));
+        }
+    }
+
+    fn fail(&mut self, error: &dyn std::fmt::Display) {
+        let Some(attempt) = self.attempt.as_mut().filter(|attempt| !matches!(attempt.phase, Phase::Failed)) else {
+            return;
+        };
+        tracing::error!("{error}; the checkpoint at {} is abandoned, the log is kept", attempt.base.index);
+        attempt.phase = Phase::Failed;
+    }
+}

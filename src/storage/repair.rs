@@ -1,0 +1,168 @@
+//! Repairs the leaves of damaged extents. An intact copy comes from memory, from another read of the disk, or from a peer.
+
+mod server;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_base::{Nanos, NodeId};
+use quorate_journal::pages::Root;
+use quorate_state::checkpoint::IndexedLeaf;
+pub use server::RepairServer;
+
+use crate::checkpointer::Checkpointer;
+use crate::message::{StateRequest, StorageOut};
+use crate::pager::Pager;
+use crate::stage::Context;
+
+/// The interval between repeated requests to peers for the same leaf.
+const RETRY_INTERVAL: Nanos = Nanos(100_000_000);
+/// The maximum number of unanswered requests to the peers. Leaves that block a command or query are exempt.
+const PENDING_REQUESTS_MAX: usize = 32;
+/// The search for the leaves in damaged extents pauses while this many leaves are under repair.
+const SUSPECTS_MAX: usize = 4096;
+/// The maximum number of damaged leaves whose locations appear in the node's status.
+const REPORTED_LOCATIONS_MAX: usize = 8;
+/// The maximum bytes of repaired leaves that are kept for read views, not counting the newest leaf.
+const REPAIRED_BYTES_MAX: usize = 4 << 20;
+
+#[derive(Default)]
+pub struct LeafRepairer {
+    /// Leaves in damaged extents that are not yet marked for rewriting by the next checkpoint, keyed by offset.
+    suspects: BTreeMap<u64, IndexedLeaf>,
+    /// Whether the apply stage has yet to answer a `MarkForRewrite`.
+    is_marking: bool,
+    /// The suspects that were loaded after the last `MarkForRewrite`.
+    loaded_offsets: BTreeSet<u64>,
+    /// Leaves that cannot be read from disk, keyed by offset.
+    corrupt_leaves: BTreeMap<u64, CorruptLeaf>,
+    /// When to check the leaves in `suspects` again.
+    next_check_at: Nanos,
+    next_timeout_check_at: Nanos,
+}
+
+struct CorruptLeaf {
+    found_at: Nanos,
+    /// When the leaf was last requested from the peers, if ever.
+    requested_at: Option<Nanos>,
+}
+
+impl LeafRepairer {
+    pub fn corrupt_count(&self) -> u64 {
+        self.corrupt_leaves.len() as u64
+    }
+
+    /// Describes the file and offset of the first few corrupt leaves.
+    pub fn corrupt_locations(&self, root: &Root) -> Vec<String> {
+        let reads = self.corrupt_leaves.keys().filter_map(|offset| root.plan_reads(*offset, 1)?.pop());
+        let locations = reads.map(|read| format!("{} at offset {}", read.file, read.offset + read.skip as u64));
+        locations.take(REPORTED_LOCATIONS_MAX).collect()
+    }
+
+    /// Notes that these leaves are on their way to the apply stage, which can then mark them.
+    pub fn on_loaded(&mut self, offsets: &[u64]) {
+        for offset in offsets.iter().filter(|offset| self.suspects.contains_key(offset)) {
+            self.loaded_offsets.insert(*offset);
+            self.next_check_at = Nanos(0);
+        }
+    }
+
+    /// Does a bounded amount of work. Returns the time of the next poll.
+    pub fn poll(&mut self, cx: &mut Context, checkpointer: &mut Checkpointer, pager: &mut Pager) -> Nanos {
+        for leaf in pager.new_corrupt_leaves.drain(..) {
+            if !self.suspects.contains_key(&leaf.offset()) {
+                checkpointer.index.on_damaged_leaf(leaf.leaf_ref.location);
+            }
+            self.corrupt_leaves.entry(leaf.offset()).or_insert(CorruptLeaf { found_at: cx.now, requested_at: None });
+            checkpointer.wake();
+        }
+        let index = &mut checkpointer.index;
+        if self.suspects.is_empty() && self.corrupt_leaves.is_empty() && !index.is_searching() {
+            return Nanos::MAX;
+        }
+        if index.is_searching() && index.has_index() && self.suspects.len() < SUSPECTS_MAX {
+            let mut found = Vec::new();
+            index.search(&mut found);
+            if !found.is_empty() {
+                self.next_check_at = cx.now;
+            }
+            self.suspects.extend(found.into_iter().map(|leaf| (leaf.offset(), leaf)));
+        }
+        let is_searching = index.is_searching();
+        if !self.is_marking && !self.suspects.is_empty() && self.next_check_at <= cx.now {
+            self.next_check_at = cx.now.plus(RETRY_INTERVAL);
+            self.is_marking = true;
+            self.loaded_offsets.clear();
+            cx.send_to_apply(StateRequest::MarkForRewrite(self.suspects.values().cloned().collect()));
+        }
+        // Stop repairing corrupt leaves that are no longer in `suspects`. Such a leaf has since been replaced, or is in memory
+        // after all.
+        let is_resolved = |offset: &u64, _: &mut CorruptLeaf| {
+            !pager.is_corrupt(*offset) || !is_searching && !self.suspects.contains_key(offset)
+        };
+        Vec::from_iter(self.corrupt_leaves.extract_if(.., is_resolved))
+            .into_iter()
+            .for_each(|(offset, _)| pager.complete(offset));
+        self.request_from_peers(cx, pager);
+        if !is_searching {
+            checkpointer.request_repair();
+        }
+        if is_searching && self.suspects.len() < SUSPECTS_MAX { cx.now } else { cx.now.plus(RETRY_INTERVAL) }
+    }
+
+    /// Handles the response to `MarkForRewrite`. The leaves that remain are evicted, and must be read first.
+    pub fn on_marked(&mut self, offsets: &[u64], pager: &mut Pager) {
+        self.is_marking = false;
+        offsets.iter().for_each(|offset| _ = self.suspects.remove(offset));
+        let unread_suspects = self.suspects.values().filter(|suspect| !self.loaded_offsets.contains(&suspect.offset()));
+        unread_suspects.for_each(|suspect| pager.request(&[suspect.leaf_request()], &[]));
+    }
+
+    fn request_from_peers(&mut self, cx: &mut Context, pager: &Pager) {
+        let now = cx.now;
+        let is_pending =
+            |corrupt: &CorruptLeaf| corrupt.requested_at.is_some_and(|time| now < time.plus(RETRY_INTERVAL));
+        let mut pending_count = self.corrupt_leaves.values().filter(|corrupt| is_pending(corrupt)).count();
+        // The leaves that have waited longest for a request go first, so that leaves which no peer has cannot block the others.
+        let mut due_leaves = Vec::from_iter(self.corrupt_leaves.iter_mut().filter(|(_, corrupt)| !is_pending(corrupt)));
+        due_leaves.sort_by_key(|(offset, corrupt)| (!pager.is_urgent(**offset), corrupt.requested_at));
+        for (&offset, corrupt) in due_leaves {
+            let is_urgent = pager.is_urgent(offset);
+            if !is_urgent && pending_count >= PENDING_REQUESTS_MAX {
+                break;
+            }
+            let Some(suspect) = self.suspects.get(&offset) else { continue };
+            if corrupt.requested_at.replace(now).is_none() {
+                let key = suspect.first_key().escape_ascii().take(200).map(char::from).collect::<String>();
+                tracing::error!(
+                    key,
+                    "the page that begins with this key is damaged; requesting it from the peers. Check the disk"
+                );
+            }
+            pending_count += 1;
+            cx.send_to_order(StorageOut::LeafRequest { offset, request: suspect.repair_request() });
+        }
+        let mut urgent_leaves = self.corrupt_leaves.iter().filter(|(offset, _)| pager.is_urgent(**offset)).peekable();
+        if urgent_leaves.peek().is_some() && self.next_timeout_check_at <= now {
+            self.next_timeout_check_at = now.plus(RETRY_INTERVAL);
+            let timeout = cx.config.limits.repair_timeout;
+            let overdue_leaves = urgent_leaves.filter(|(_, corrupt)| now > corrupt.found_at.plus(timeout));
+            overdue_leaves.for_each(|(offset, _)| cx.send_to_apply(StateRequest::RepairOverdue(*offset)));
+        }
+    }
+
+    pub fn on_response(&mut self, cx: &mut Context, pager: &mut Pager, from: NodeId, offset: u64, bytes: Vec<u8>) {
+        let Some(leaf) = self.suspects.get(&offset).map(IndexedLeaf::leaf_request) else { return };
+        if !self.corrupt_leaves.contains_key(&offset) || !pager.loader.repair(leaf, &bytes) {
+            return;
+        }
+        self.corrupt_leaves.remove(&offset);
+        pager.complete(offset);
+        tracing::info!(%from, "a damaged page was repaired with the records of a peer");
+        cx.config.volume.checkpoints.repaired_leaves.add(1);
+        let repaired = &mut cx.config.volume.damage().repaired;
+        while repaired.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > REPAIRED_BYTES_MAX {
+            repaired.pop_back();
+        }
+        repaired.push_front((leaf, bytes));
+    }
+}

@@ -1,0 +1,136 @@
+use std::sync::Arc;
+
+use quorate_base::Index;
+use quorate_base::channel::channel;
+use quorate_journal::message::Base;
+use quorate_journal::pages::Root;
+use quorate_journal::test_disk::TestDisk;
+use quorate_realms::Machine;
+use quorate_state::checkpoint::SavedTables;
+
+use super::*;
+use crate::message::StateProgress;
+
+/// A storage stage whose neighbours are played by the test.
+struct Harness {
+    storage: Storage,
+    disk: TestDisk,
+    order: (Tx<StorageIn>, Rx<StorageOut>),
+    apply: (Tx<StateEvent>, Rx<StateRequest>),
+}
+
+fn base(index: u64) -> Base {
+    Base { index: Index(index), ..Base::default() }
+}
+
+impl Harness {
+    fn new() -> Harness {
+        let (inputs, outputs, events, requests) = (channel(64), channel(64), channel(64), channel(64));
+        let channels = StorageChannels { order: (outputs.0, inputs.1), apply: (requests.0, events.1) };
+        let storage = Storage::new(CheckpointConfig::default(), ClusterId(1), PageFiles::default(), 0, channels);
+        Harness { storage, disk: TestDisk::default(), order: (inputs.0, outputs.1), apply: (events.0, requests.1) }
+    }
+
+    /// Runs the stage until it is idle, and returns its messages.
+    fn settle(&mut self) -> (Vec<StorageOut>, Vec<StateRequest>) {
+        while self.storage.turn(Nanos(1), &mut self.disk).has_more_work || !self.disk.in_flight.is_empty() {
+            (0..self.disk.in_flight.len()).for_each(|_| self.storage.on_disk(self.disk.complete(0)));
+        }
+        let requests = std::iter::from_fn(|| self.apply.1.try_recv());
+        let requests = requests.filter(|request| !matches!(request, StateRequest::DirtyLimit(_))).collect();
+        (std::iter::from_fn(|| self.order.1.try_recv()).collect(), requests)
+    }
+
+    /// Hands over an empty state for a checkpoint.
+    fn begin_checkpoint(&mut self, index: u64) {
+        let (mut machine, mut tables) = (Machine::new(), SavedTables::default());
+        self.apply.0.send(StateEvent::CheckpointBegun(base(index), Box::new(tables.begin_checkpoint(&mut machine))));
+        while tables.can_collect(&machine) {
+            self.apply.0.send(StateEvent::Changed(tables.collect(&mut machine)));
+        }
+    }
+
+    fn confirm_checkpoint(&mut self) -> Arc<Root> {
+        self.order.0.send(StorageIn::CheckpointConfirmed { is_sole_voter: false });
+        let Some(StorageOut::CheckpointSaved { root, .. }) = self.settle().0.pop() else { panic!("not saved") };
+        root
+    }
+
+    fn load(&mut self, root: Arc<Root>) -> (Vec<StorageOut>, Vec<StateRequest>) {
+        self.order.0.send(StorageIn::Load { base: base(root.index.0), root, is_local: true });
+        assert!(matches!(self.settle().1[..], [StateRequest::Pause(_)]));
+        self.apply.0.send(StateEvent::Paused { has_state: true });
+        self.settle()
+    }
+}
+
+#[test]
+fn a_checkpoint_is_deferred_until_replay_ends() {
+    let mut harness = Harness::new();
+    harness.order.0.send(StorageIn::Checkpoint { newer_than: Index(0) });
+    assert!(harness.settle().1.is_empty());
+    harness.apply.0.send(StateEvent::Progress(StateProgress { has_replayed: true, ..StateProgress::default() }));
+    assert!(matches!(harness.settle().1[..], [StateRequest::BeginCheckpoint { .. }]));
+}
+
+#[test]
+fn a_removal_that_precedes_the_confirmation_spares_the_new_root() {
+    let mut harness = Harness::new();
+    harness.begin_checkpoint(7);
+    assert!(matches!(harness.settle().0[..], [StorageOut::CheckpointStarted { .. }]));
+    harness.order.0.send(StorageIn::RemoveRoot(Index(7)));
+    harness.confirm_checkpoint();
+    assert!(harness.disk.files.keys().any(|file| file.snapshot_index() == Some(Index(7))));
+}
+
+#[test]
+fn a_checkpoint_that_begins_during_a_transfer_is_dropped() {
+    let mut harness = Harness::new();
+    harness.order.0.send(StorageIn::ReceiveDelta { attempt_id: 1, base: base(9) });
+    harness.settle();
+    harness.begin_checkpoint(7);
+    assert!(harness.settle().0.is_empty());
+}
+
+#[test]
+fn a_failed_load_resumes_the_old_state() {
+    let root = Root { index: Index(7), extent_bytes: 4096, extents: Vec::new(), manifest: vec![9; 3] };
+    let (outputs, requests) = Harness::new().load(Arc::new(root));
+    assert!(matches!(outputs[..], [StorageOut::LoadFailed { has_dropped_state: false, .. }]));
+    assert!(matches!(requests[..], [StateRequest::Resume]));
+}
+
+#[test]
+fn events_of_a_replaced_state_are_ignored() {
+    let mut harness = Harness::new();
+    harness.begin_checkpoint(7);
+    let root = harness.confirm_checkpoint();
+    assert!(matches!(harness.load(root).1[..], [StateRequest::Replace(Some(_))]));
+    harness.apply.0.send(StateEvent::Cold(ColdLeaves::default()));
+    harness.apply.0.send(StateEvent::Replaced);
+    assert!(harness.settle().1.is_empty());
+    harness.apply.0.send(StateEvent::Cold(ColdLeaves::default()));
+    assert!(matches!(harness.settle().1[..], [StateRequest::Evict(_)]));
+}
+
+#[test]
+fn a_transfer_outlasts_a_local_load_and_waits_for_it() {
+    let mut harness = Harness::new();
+    harness.begin_checkpoint(7);
+    let root = harness.confirm_checkpoint();
+    harness.order.0.send(StorageIn::ReceiveDelta { attempt_id: 1, base: base(9) });
+    assert!(harness.load(root).0.is_empty());
+    harness.apply.0.send(StateEvent::Replaced);
+    assert!(matches!(harness.settle().0[..], [StorageOut::ReceiveProgress(1, _)]));
+}
+
+#[test]
+fn an_older_checkpoint_does_not_satisfy_a_request() {
+    let mut harness = Harness::new();
+    harness.order.0.send(StorageIn::Checkpoint { newer_than: Index(8) });
+    harness.settle();
+    harness.begin_checkpoint(7);
+    harness.confirm_checkpoint();
+    harness.apply.0.send(StateEvent::Progress(StateProgress { has_replayed: true, ..StateProgress::default() }));
+    assert!(matches!(harness.settle().1[..], [StateRequest::BeginCheckpoint { .. }]));
+}

@@ -1,0 +1,105 @@
+//! Sends checkpoint deltas to lagging members.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_base::{Index, Nanos, NodeId};
+use quorate_journal::pages::{Extent, Root};
+use quorate_state::checkpoint::{CorruptionError, DeltaSender};
+use tracing::Span;
+
+use super::IDLE_TIMEOUT;
+use crate::checkpointer::Checkpointer;
+use crate::message::StorageOut;
+use crate::reads::ReadScheduler;
+use crate::stage::Context;
+
+/// The maximum number of concurrent outgoing transfers.
+const SENDERS_MAX: usize = 8;
+/// Further requests from a peer are ignored while this many of the delta parts that it has requested are not sent yet.
+const PENDING_PARTS_MAX: usize = 64;
+
+#[derive(Default)]
+pub struct Senders {
+    by_peer: BTreeMap<NodeId, Sender>,
+    /// The extents that have failed a transfer since the last poll.
+    damaged_extents: Vec<Extent>,
+}
+
+/// Produces the parts of a delta for one peer.
+struct Sender {
+    since: Index,
+    delta: DeltaSender,
+    reads: ReadScheduler,
+    timeout_at: Nanos,
+    span: Span,
+}
+
+impl Senders {
+    pub fn on_request(&mut self, cx: &mut Context, to: NodeId, root: Arc<Root>, since: Index, part: u64) {
+        let timeout_at = cx.now.plus(IDLE_TIMEOUT);
+        if let Some(sender) = self.by_peer.get_mut(&to)
+            && Arc::ptr_eq(&root, &sender.reads.root)
+            && since == sender.since
+            && (sender.delta.pending_parts() >= PENDING_PARTS_MAX || sender.delta.request_part(part))
+        {
+            sender.timeout_at = timeout_at;
+            return;
+        }
+        self.by_peer.remove(&to);
+        match DeltaSender::new(&root.manifest, root.extent_bytes, since.0) {
+            Ok(_) if self.by_peer.len() >= SENDERS_MAX => {}
+            Ok(mut delta) => {
+                let span = tracing::error_span!("transfer", index = %root.index, %to);
+                tracing::debug!(parent: &span, %since, "sending the changes of the state to a peer");
+                delta.request_part(part);
+                self.by_peer.insert(to, Sender { since, delta, reads: ReadScheduler::new(root), timeout_at, span });
+            }
+            Err(error) => self.damaged_extents.extend(report_error(cx, &root, &error)),
+        }
+    }
+
+    pub fn on_read(&mut self, cx: &mut Context, read_id: u64, bytes: &[u8]) {
+        self.for_each(cx, |_, _, sender| sender.reads.on_read(&mut sender.delta, read_id, bytes));
+    }
+
+    /// Runs one step of each transfer. Returns the time of the next poll.
+    pub fn poll(&mut self, cx: &mut Context, checkpointer: &mut Checkpointer) -> Nanos {
+        let mut deadline = Nanos::MAX;
+        self.by_peer.retain(|_, sender| cx.now < sender.timeout_at);
+        self.for_each(cx, |cx, to, sender| {
+            if sender.delta.has_work() {
+                sender.delta.step()?;
+            }
+            sender.reads.start_reads(&mut sender.delta, &mut cx.reads);
+            while let Some((part, bytes)) = sender.delta.next_part() {
+                cx.config.volume.checkpoints.sent_bytes.add(bytes.len() as u64);
+                cx.send_to_order(StorageOut::DeltaPart { to, index: sender.reads.root.index, part, bytes });
+            }
+            deadline = deadline.min(if sender.delta.has_work() { cx.now } else { sender.timeout_at });
+            Ok(())
+        });
+        self.damaged_extents.drain(..).for_each(|extent| _ = checkpointer.on_damaged(extent));
+        deadline
+    }
+
+    /// Calls `action` for each sender, and drops the senders for which it fails.
+    fn for_each(
+        &mut self,
+        cx: &mut Context,
+        mut action: impl FnMut(&mut Context, NodeId, &mut Sender) -> Result<(), CorruptionError>,
+    ) {
+        self.by_peer.retain(|to, sender| {
+            let Err(error) = action(cx, *to, sender) else { return true };
+            self.damaged_extents.extend(sender.span.in_scope(|| report_error(cx, &sender.reads.root, &error)));
+            false
+        });
+    }
+}
+
+/// Reports that `root` cannot be sent. Returns the damaged extent, if the error names one.
+fn report_error(cx: &mut Context, root: &Root, error: &CorruptionError) -> Option<Extent> {
+    tracing::error!(index = %root.index, "this checkpoint cannot be read for a peer: {error}");
+    cx.send_to_order(StorageOut::CheckpointUnreadable { index: root.index });
+    if let CorruptionError::Checksum { offset } = error { root.extent(offset / root.extent_bytes) } else { None }
+}
