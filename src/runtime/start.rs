@@ -310,7 +310,7 @@ mod tests {
             let args = Args::from_toml(&format!("memory = '{memory_mib}M'\nmax-connections = {connections}"));
             let mut config = args.unwrap().check(Topology::uniform(64)).unwrap();
             assert!(limit_edges(&mut config).is_some());
-            assert_eq!(config.loops.len(), edge_count + 3);
+            assert_eq!(config.loops.len(), edge_count + 4);
         }
     }
 

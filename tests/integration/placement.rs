@@ -91,12 +91,12 @@ fn pinned_threads_stay_within_the_affinity_mask() {
     let mut loop_count = 0;
     for task in std::fs::read_dir(format!("/proc/{}/task", server.pid)).unwrap().flatten() {
         let name = std::fs::read_to_string(task.path().join("comm")).unwrap_or_default();
-        if ["edge-0", "edge-1", "order", "apply"].contains(&name.trim()) {
+        if ["edge-0", "edge-1", "order", "apply", "storage"].contains(&name.trim()) {
             let thread_id = Pid::from_raw(task.file_name().to_str().unwrap().parse().unwrap());
             assert_eq!(sched_getaffinity(thread_id).unwrap(), mask, "{name}");
             loop_count += 1;
         }
     }
-    assert!(loop_count >= 4);
-    server.await_log(&format!("apply on CPU {last_cpu}; the process may use 1 CPU(s)"));
+    assert!(loop_count >= 5);
+    server.await_log(&format!("apply on CPU {last_cpu}, storage; the process may use 1 CPU(s)"));
 }

@@ -33,7 +33,7 @@ fn every_key_is_a_flag_and_flags_win() {
     assert_eq!(config.listen[3], (Listener::PEERS, "127.0.0.1:9".parse().unwrap()));
     let flags = parse_flags(&["--node", "1", "--cores", "4", "--log", "debug", "--members", "1=[::1]:1,3=[::1]:3"]);
     let config = flags.or(file.unwrap()).check(Topology::uniform(8)).unwrap();
-    assert_eq!((config.node, config.loops.len(), config.log), (NodeId(1), 4, tracing::Level::DEBUG));
+    assert_eq!((config.node, config.loops.len(), config.log), (NodeId(1), 5, tracing::Level::DEBUG));
     assert_eq!(config.members[1], (NodeId(3), "[::1]:3".into()));
 
     for (text, bytes) in [("7", 7), ("500M", 500 << 20), ("2 GiB", 2 << 30), ("1t", 1 << 40)] {
