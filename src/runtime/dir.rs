@@ -9,12 +9,13 @@ use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_base::ports::{self, DiskFault};
 use quorate_base::{BlockMut, Index, PAGE};
 use rustix::fs::{FallocateFlags, fallocate};
 
+use crate::fill::Fill;
 use crate::late_writes;
 
 const LOCK_FILE: &str = "lock";
@@ -24,12 +25,6 @@ const PROBE_FILE: &str = "probe";
 /// The name of the *spare*: a removed checkpoint root file that is kept, so that the next root file can overwrite it. The spare
 /// reserves disk space. Even if other programs fill the file system, the node can then complete a checkpoint and release its log.
 const SPARE_FILE: &str = "spare";
-
-/// The size of each write that fills a new file with zeros. It is small, so that concurrent log writes are barely delayed.
-const FILL_CHUNK_BYTES: usize = 256 << 10;
-
-/// Replaces `FILL_CHUNK_BYTES` when no other writes compete for the disk.
-const FAST_FILL_CHUNK_BYTES: usize = 4 << 20;
 
 /// A removed file is truncated in steps of this size, with a pause after each. On a file system that trims freed blocks (ext4 with
 /// `discard`), freeing a gigabyte at once delays every log write on the disk by 20 to 60 ms.
@@ -157,22 +152,22 @@ impl DataDir {
     /// Creates a file and fills it with `len` zero bytes. A snapshot reuses `SPARE_FILE` instead, if that exists. Fails if `file`
     /// exists, so that no log is overwritten.
     pub fn create(&self, file: ports::File, len: u64) -> Result<(), DiskFault> {
-        self.create_file(file, len, true)
+        self.create_file(file, len, Fill::Throttled)
     }
 
     /// Like `create`, but without pauses between the writes. Use it before the event loops start, when no other writes compete
     /// for the disk. It never reuses `SPARE_FILE`, because a `BlockingDisk` cannot truncate that file to the right length.
     pub fn create_unthrottled(&self, file: ports::File, len: u64) -> Result<(), DiskFault> {
-        self.create_file(file, len, false)
+        self.create_file(file, len, Fill::Fast)
     }
 
-    fn create_file(&self, file: ports::File, len: u64, is_throttled: bool) -> Result<(), DiskFault> {
+    pub(crate) fn create_file(&self, file: ports::File, len: u64, fill: Fill) -> Result<(), DiskFault> {
         let attempt = || {
             self.check_writable()?;
             if self.path_of(file).try_exists()? {
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, "it exists already"));
             }
-            if is_throttled && file.snapshot_index().is_some() && self.take_spare(file)? {
+            if fill != Fill::Fast && file.snapshot_index().is_some() && self.take_spare(file)? {
                 return Ok(());
             }
             // Once page files exist, most snapshot files are small checkpoint roots. Delete the spare file if it is large,
@@ -183,7 +178,7 @@ impl DataDir {
                 fs::remove_file(self.spare_path())?;
             }
             // Remove the partial file on failure, because a snapshot may need its space.
-            self.write_zeroed(file, len, is_throttled).inspect_err(|_| drop(fs::remove_file(self.temp_path(file))))
+            self.write_zeroed(file, len, fill).inspect_err(|_| drop(fs::remove_file(self.temp_path(file))))
         };
         attempt().map_err(|e| disk_fault("creation", file, 0, e))
     }
@@ -270,22 +265,11 @@ impl DataDir {
         self.path.join(SPARE_FILE)
     }
 
-    fn write_zeroed(&self, file: ports::File, len: u64, is_throttled: bool) -> io::Result<()> {
+    fn write_zeroed(&self, file: ports::File, len: u64, fill: Fill) -> io::Result<()> {
         let (final_path, temp_path) = (self.path_of(file), self.temp_path(file));
         let temp_file = open_with_retry(private_options().truncate(true).custom_flags(libc::O_DIRECT), &temp_path)?;
         late_writes::lock_for_writing(&temp_file)?;
-        let chunk_bytes = if is_throttled { FILL_CHUNK_BYTES } else { FAST_FILL_CHUNK_BYTES };
-        let zeros = BlockMut::zeroed(chunk_bytes.min(len as usize)).freeze();
-        let mut offset = 0;
-        while offset < len {
-            let (chunk_len, started_at) = ((len - offset).min(chunk_bytes as u64), Instant::now());
-            temp_file.write_all_at(&zeros.padded()[..chunk_len as usize], offset)?;
-            offset += chunk_len;
-            if is_throttled {
-                // Sleep as long as the write took, which leaves half of the disk's time for client requests.
-                std::thread::sleep(started_at.elapsed());
-            }
-        }
+        fill.apply(&temp_file, len)?;
         temp_file.sync_all()?;
         fs::rename(&temp_path, &final_path)?;
         self.sync()

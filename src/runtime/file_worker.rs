@@ -11,6 +11,7 @@ use quorate_base::channel::ChannelWaker;
 use quorate_base::ports::{DiskEvent, File};
 
 use crate::dir::{DataDir, ShrinkingFile};
+use crate::fill::SegmentFiller;
 use crate::waker::LoopWaker;
 
 pub enum Job {
@@ -33,8 +34,8 @@ impl FileWorker {
         let (jobs, job_receiver) = channel();
         let (result_sender, results) = channel();
         crate::threads::spawn("files", move || {
-            let mut shrinking_files = VecDeque::new();
-            while let Some(event) = next_event(&dir, &job_receiver, &mut shrinking_files)
+            let (mut shrinking_files, mut filler) = Default::default();
+            while let Some(event) = next_event(&dir, &job_receiver, &mut shrinking_files, &mut filler)
                 && result_sender.send(event).is_ok()
             {
                 waker.wake();
@@ -65,10 +66,17 @@ fn next_event(
     dir: &DataDir,
     jobs: &Receiver<Job>,
     shrinking_files: &mut VecDeque<(u64, ShrinkingFile)>,
+    filler: &mut SegmentFiller,
 ) -> Option<DiskEvent> {
     loop {
         let job = if shrinking_files.is_empty() { Ok(jobs.recv().ok()?) } else { jobs.try_recv() };
         match job {
+            Ok(Job::Create { token, file: file @ File::Segment(_), len }) => {
+                return Some(DiskEvent::Created {
+                    token,
+                    result: filler.fill(|fill| dir.create_file(file, len, fill)),
+                });
+            }
             Ok(Job::Create { token, file, len }) => {
                 return Some(DiskEvent::Created { token, result: dir.create(file, len) });
             }

@@ -23,6 +23,7 @@ mod entropy;
 mod event_loop;
 mod exit;
 mod file_worker;
+mod fill;
 #[cfg(feature = "glommio")]
 mod glommio;
 pub mod http_client;

@@ -159,6 +159,9 @@ impl Table {
 
     #[inline]
     pub fn get(&self, key: &[u8]) -> Option<&[u8]> {
+        if let Some(value) = self.cached_value(key) {
+            return Some(value);
+        }
         let page = self.find_page(key);
         page.find(key).ok().map(|index| page.value(index))
     }
@@ -250,8 +253,21 @@ impl Table {
         build: impl FnOnce(Option<&[u8]>, &mut Vec<u8>),
     ) {
         let path = self.path_to(key);
-        build(path.slot.ok().and_then(|index| Some(PageView(self.page(self.leaf(path)?)).value(index))), value);
-        self.put_at(path, key, value);
+        let Ok(slot) = path.slot else {
+            build(None, value);
+            self.put_at(path, key, value);
+            return;
+        };
+        let old_value = page::value_mut(self.root.page_mut(path, &mut self.pool), slot);
+        build(Some(old_value), value);
+        if old_value.len() != value.len() {
+            self.put_at(path, key, value);
+            return;
+        }
+        let key_hash = hash64(key);
+        self.digest =
+            self.digest.wrapping_sub(record_hash(key_hash, old_value)).wrapping_add(record_hash(key_hash, value));
+        old_value.copy_from_slice(value);
     }
 
     fn put_at(&mut self, path: TreePath, key: &[u8], value: &[u8]) -> bool {

@@ -14,8 +14,12 @@ use crate::message::Proposals;
 const BODY_MAX: usize = BATCH_MAX - BATCH_HEADER_BYTES;
 const _: () = assert!(ENVELOPE_BYTES + PAYLOAD_MAX == BODY_MAX);
 
-/// The maximum time that a small batch waits for more commands.
-const BATCH_LINGER: Nanos = Nanos(1_000_000);
+/// The maximum time that a batch of less than a page waits for more commands.
+const SMALL_BATCH_LINGER: Nanos = Nanos(1_000_000);
+/// The maximum time that a larger batch waits. Such batches occur under high load, when a commit takes longer.
+const BATCH_LINGER: Nanos = Nanos(4_000_000);
+/// A batch of this size never waits.
+const LINGER_BYTES_MAX: usize = 128 << 10;
 
 /// Consecutive commands of one origin, which enter the log together.
 #[derive(Clone, Debug)]
@@ -72,6 +76,8 @@ impl UnappliedProposals {
 #[derive(Debug, Default)]
 pub struct ProposalQueue {
     proposals: VecDeque<Proposal>,
+    /// The size of the commands in `proposals`.
+    bytes: usize,
     /// The next sequence number expected from each origin in this epoch.
     next_sequence: BTreeMap<Origin, u64>,
 }
@@ -88,6 +94,7 @@ impl ProposalQueue {
     /// Empties the queue when the leader changes. The origins send their commands again.
     pub fn clear(&mut self) {
         self.proposals.clear();
+        self.bytes = 0;
         self.next_sequence.clear();
     }
 
@@ -124,6 +131,7 @@ impl ProposalQueue {
     /// Queues a proposal. A proposal that exceeds the maximum batch size is split into single commands.
     fn push(&mut self, proposal: Proposal) {
         if proposal.commands.len() <= BODY_MAX {
+            self.bytes += proposal.commands.len();
             return self.proposals.push_back(proposal);
         }
         for (first_sequence, Command { envelope, payload }) in
@@ -135,7 +143,7 @@ impl ProposalQueue {
             if Command::encode(envelope, &mut command, |out| out.extend_from_slice(payload)).is_err() {
                 reject::write_too_large(envelope, &mut command);
             }
-            self.proposals.push_back(Proposal { first_sequence, count: 1, commands: Arc::new(command), ..proposal });
+            self.push(Proposal { first_sequence, count: 1, commands: Arc::new(command), ..proposal });
         }
     }
 
@@ -148,13 +156,9 @@ impl ProposalQueue {
     /// the size of the uncommitted batches.
     pub fn linger_deadline(&self, now: Nanos, in_flight_bytes: impl Fn() -> usize) -> Option<Nanos> {
         let oldest_arrival = self.proposals.front()?.arrived_at;
-        let mut bytes = BATCH_HEADER_BYTES;
-        let is_small = self.proposals.iter().all(|proposal| {
-            bytes += proposal.commands.len();
-            bytes < PAGE
-        });
-        let deadline = oldest_arrival.plus(BATCH_LINGER);
-        (is_small && now < deadline && should_linger(bytes, in_flight_bytes())).then_some(deadline)
+        let bytes = BATCH_HEADER_BYTES + self.bytes;
+        let deadline = oldest_arrival.plus(if bytes < PAGE { SMALL_BATCH_LINGER } else { BATCH_LINGER });
+        (bytes < LINGER_BYTES_MAX && now < deadline && should_linger(bytes, in_flight_bytes())).then_some(deadline)
     }
 
     /// Replaces the commands that add data with small rejections, so that many writers cannot delay a deletion when the log is
@@ -162,6 +166,7 @@ impl ProposalQueue {
     pub fn replace_with_rejections(&mut self) {
         for proposal in &mut self.proposals {
             if let Some(rejections) = reject::reject_growing_commands(&proposal.commands) {
+                self.bytes = self.bytes + rejections.len() - proposal.commands.len();
                 proposal.commands = Arc::new(rejections);
             }
         }
@@ -177,6 +182,7 @@ impl ProposalQueue {
         };
         let count = self.proposals.iter().take_while(fits).count().max(1);
         let body_bytes = self.proposals.iter().take(count).map(|proposal| proposal.commands.len()).sum::<usize>();
+        self.bytes -= body_bytes;
         let mut body = BatchBuilder::with_capacity(BATCH_HEADER_BYTES + body_bytes);
         for proposal in self.proposals.drain(..count) {
             let rejections = rejects_writes.then(|| reject::reject_growing_commands(&proposal.commands)).flatten();
@@ -186,8 +192,8 @@ impl ProposalQueue {
     }
 }
 
-/// Whether a small batch should wait for more commands. A batch smaller than a page costs every node as many synced writes,
-/// messages and wakeups as a full page. It is therefore sent immediately only if its size, `bytes`, is at least three quarters of
+/// Whether a batch should wait for more commands. A small batch costs every node as many synced writes,
+/// messages and wakeups as a large one. It is therefore sent immediately only if its size, `bytes`, is at least three quarters of
 /// the size of all batches in flight. Two sequential writers then never wait for each other, while many writers share batches.
 fn should_linger(bytes: usize, in_flight_bytes: usize) -> bool {
     in_flight_bytes / 4 * 3 > bytes
@@ -240,6 +246,20 @@ mod tests {
         assert!(!should_linger(batch(1), batch(1)));
         assert!(should_linger(batch(1), 2 * batch(1)));
         assert!(!should_linger(batch(3), 2 * batch(1)));
+    }
+
+    #[test]
+    fn the_size_of_a_batch_limits_its_wait() {
+        let mut queue = ProposalQueue::default();
+        for (bytes, deadline) in [(LINGER_BYTES_MAX, None), (PAGE, Some(BATCH_LINGER)), (100, Some(SMALL_BATCH_LINGER))]
+        {
+            let mut commands = Vec::new();
+            Envelope::default().write(&vec![0; bytes], &mut commands);
+            queue.push_internal(Nanos(0), 1, commands);
+            assert_eq!(queue.linger_deadline(Nanos(0), || 1 << 20), deadline);
+            assert_eq!(queue.linger_deadline(Nanos(0), || 0), None);
+            drain(&mut queue);
+        }
     }
 
     #[test]

@@ -29,6 +29,24 @@ pub(super) enum Node {
     Inner(Arc<Inner>),
 }
 
+impl Node {
+    /// Marks the leaf at `path` as changed, and returns its page. The caller must not change the page's keys.
+    #[inline]
+    pub fn page_mut(&mut self, mut path: TreePath, pool: &mut PagePool) -> &mut page::Page {
+        let mut node = match self {
+            Node::Leaf(leaf) => return pool.mark_dirty(leaf, false),
+            Node::Inner(inner) => inner,
+        };
+        loop {
+            let index = path.next_child();
+            match &mut Inner::make_mut(node, pool).children {
+                Children::Leaves(leaves) => return pool.mark_dirty(&mut leaves[index], false),
+                Children::Inners(inners) => node = &mut inners[index],
+            }
+        }
+    }
+}
+
 impl Default for Node {
     /// The root of an empty table.
     fn default() -> Node {

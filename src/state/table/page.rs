@@ -308,6 +308,13 @@ pub(super) fn empty() -> Page {
     Arc::from([0u8; HEADER_BYTES].as_slice())
 }
 
+/// Returns the value at `index`, to be overwritten. Copies the page first if a view shares it.
+#[inline]
+pub(super) fn value_mut(page: &mut Page, index: usize) -> &mut [u8] {
+    let (from, to) = PageView(page).value_range(index);
+    &mut make_mut(page)[from..to]
+}
+
 /// Writes a record at the `position` that `find` returned.
 pub(super) fn put(page: &mut Page, position: Result<usize, usize>, put: &mut Put<'_>) -> Split {
     let view = PageView(page);

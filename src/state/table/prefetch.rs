@@ -42,6 +42,13 @@ impl Table {
         (slot < page.count() && page.key(slot) == *key).then_some((index, leaf))
     }
 
+    /// Returns the value of `key` if its path was prefetched.
+    #[inline]
+    pub(super) fn cached_value(&self, key: &[u8]) -> Option<&[u8]> {
+        let (index, leaf) = self.cached_path(key)?;
+        Some(PageView(leaf.resident_page()?).value(self.path_cache.as_ref()?.paths[index].1.slot.ok()?))
+    }
+
     /// Looks up a key without reading from the disk, and marks its leaf as used. Returns the value and the page that covers the
     /// key, or `None` if that page is evicted.
     #[inline]

@@ -97,6 +97,7 @@ fn a_discarded_root_is_removed_after_its_write_completes() {
 #[test]
 fn the_disk_counts_as_full_until_a_checkpoint_succeeds() {
     let mut harness = Harness::new();
+    harness.disk.files.insert(File::Superblock, vec![0]);
     for capacity in [Some(0), None] {
         harness.disk.capacity = capacity;
         harness.write_root(7, 100);
