@@ -139,6 +139,10 @@ impl Disk for MemoryDisk {
     fn truncate(&mut self, _: u64, _: File, _: u64) {
         unreachable!("the log is never truncated")
     }
+    fn discard(&mut self, _: u64, _: File, _: u64, _: u64) {
+        unreachable!("there are no page files")
+    }
+
     fn remove(&mut self, token: u64, file: File) {
         self.files.remove(&file);
         self.events.push(DiskEvent::Removed { token, result: Ok(()) });

@@ -294,6 +294,8 @@ pub trait Disk {
     fn create(&mut self, token: u64, file: File, len: u64);
     /// Truncates a snapshot file to `len`. Completes with `Written`.
     fn truncate(&mut self, token: u64, file: File, len: u64);
+    /// Returns a range of a page file to the file system. Its bytes are lost. Completes with `Written`.
+    fn discard(&mut self, token: u64, file: File, offset: u64, len: u64);
     /// Removes a file. No write to it may be in flight.
     fn remove(&mut self, token: u64, file: File);
 }

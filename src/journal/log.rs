@@ -89,8 +89,10 @@ pub struct Log {
     /// The segments in use, sorted by their first index.
     pub segments: VecDeque<Segment>,
     pub free_files: VecDeque<u32>,
-    /// The number of segment files created so far.
+    /// The number of segment files. They are numbered from 0 without gaps.
     pub file_count: u32,
+    /// Whether the next batch opens a new segment.
+    pub is_segment_closed: bool,
     pub next_sequence: u64,
     /// The sequence number of the first segment that held batches above the base when the log was opened. `used_bytes` counts
     /// from it.
@@ -172,7 +174,7 @@ impl Log {
         let (old, new) = (&self.superblock, &superblock);
         assert_eq!(new.generation, old.generation + 1, "a generation of the superblock was skipped");
         assert!(new.era >= old.era, "the era fell from {} to {}", old.era, new.era);
-        assert!(new.file_count >= old.file_count, "the superblock forgets segment files");
+        assert!(new.file_count >= self.file_count, "the superblock forgets segment files");
         assert!(new.recycled_index <= new.hard_state.base.index, "the log is recycled above its base");
         self.superblock = superblock;
     }
@@ -216,6 +218,24 @@ impl Log {
     pub fn add_file(&mut self) {
         self.free_files.push_back(self.file_count);
         self.file_count += 1;
+    }
+
+    /// Gives up the last segment file if the log can do without it. The superblock must record the new count before the file is
+    /// removed. Otherwise moves the end of the log to the first free file, so that the last files become free.
+    pub fn shrink(&mut self) -> bool {
+        let kept_count = self.params.segments + 1;
+        if self.file_count <= kept_count || self.free_files.len() <= self.params.reserved_segments as usize + 1 {
+            return false;
+        }
+        self.free_files.make_contiguous().sort_unstable();
+        if self.free_files.back() == Some(&(self.file_count - 1)) {
+            self.free_files.pop_back();
+            self.file_count -= 1;
+            return true;
+        }
+        self.is_segment_closed =
+            self.segments.back().is_some_and(|segment| segment.file >= kept_count.max(self.free_files[0]));
+        false
     }
 
     /// Returns the number of segment files in use and the number of free segment files.
@@ -264,8 +284,8 @@ impl Log {
         if let Some(prev) = self.entries.back().map_or(Some(self.start.chain), |entry| Some(entry.slot.header?.chain)) {
             assert_eq!(prev, header.prev, "batch {} does not continue this log", header.index);
         }
-        let mut writes = Vec::with_capacity(3);
-        let location = match self.next_location(header.index, header.length) {
+        let (mut writes, is_closed) = (Vec::with_capacity(3), std::mem::take(&mut self.is_segment_closed));
+        let location = match self.next_location(header.index, header.length).filter(|_| !is_closed) {
             Some(location) => location,
             None => {
                 let segment = self.open_segment(header.index).ok_or(PlacementError::Full)?;

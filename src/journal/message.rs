@@ -47,6 +47,8 @@ pub enum StoreIn {
         config_index: Index,
     },
     Pacing(CheckpointPacing),
+    /// Remove the segment files that an idle log does not need.
+    Reclaim,
 }
 
 /// The progress of a checkpoint. The log may grow only in step with it.

@@ -27,7 +27,7 @@ const EXTENT_ENTRY_BYTES: usize = 20;
 /// millisecond on a 250 MB/s disk.
 pub const EXTENT_MAX: u64 = 256 << 10;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Extent {
     pub number: u64,
     /// The checksum of the whole extent, including any leaves in it that later checkpoints have replaced.

@@ -479,6 +479,7 @@ fn build_log(superblock: Superblock, params: &Params, scan: &LogScan, verdict: &
         segments: segments.into(),
         free_files: (0..superblock.file_count).filter(|file| !used_files.contains(file)).collect(),
         file_count: superblock.file_count,
+        is_segment_closed: false,
         next_sequence,
         first_sequence: next_sequence - live_segment_count as u64,
         recent_headers: Default::default(),

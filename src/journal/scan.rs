@@ -292,6 +292,9 @@ fn record_frame(log_scan: &mut LogScan, params: &Params, frame: &Frame, headers:
             log_scan.truncated_chains.insert(header.chain);
             continue;
         }
+        if location.file as usize >= log_scan.files.len() {
+            continue; // The batch was recycled, and its file was removed.
+        }
         let rank = (frame.era, frame.index);
         let record = BatchRecord { header: *header, location: *location, rank };
         let existing_record = log_scan.records.entry(header.index).or_insert(record);

@@ -189,6 +189,10 @@ impl Disk for TestDisk {
         self.in_flight.push((token, DiskRequest::Truncate { file, len }));
     }
 
+    fn discard(&mut self, token: u64, file: File, offset: u64, len: u64) {
+        Disk::write(self, token, file, offset, BlockMut::zeroed(len as usize).freeze());
+    }
+
     fn remove(&mut self, token: u64, file: File) {
         self.in_flight.push((token, DiskRequest::Remove { file }));
     }

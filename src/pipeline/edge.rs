@@ -496,6 +496,10 @@ impl Edge {
             let proposals = Proposals { origin: pending.origin(), first_sequence, count, commands };
             self.channels.to_order.send(EdgeIn::Proposals(proposals));
         }
+        if pending.wants_defragment && self.channels.to_order.free_slots() > 0 {
+            pending.wants_defragment = false;
+            self.channels.to_order.send(EdgeIn::Defragment);
+        }
         while let Some((tag, change)) = pending.member_changes.pop() {
             if self.channels.to_order.free_slots() == 0 {
                 return pending.member_changes.push((tag, change));

@@ -40,6 +40,8 @@ pub enum EdgeIn {
         reads: Reads,
         keep_alives: Vec<(u8, u64)>,
     },
+    /// A client asks this node to return its unused disk space.
+    Defragment,
     /// A client's request for a membership change or leadership transfer. The edge identifies the request by `tag`.
     MemberChange {
         tag: u64,

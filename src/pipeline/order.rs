@@ -14,6 +14,7 @@ mod level;
 mod member_changes;
 mod queue;
 mod reads;
+mod reclaim;
 mod shutdown;
 mod snapshots;
 mod status;
@@ -41,6 +42,7 @@ use self::level::FeatureLevel;
 use self::member_changes::{ChangeRequest, Requester};
 use self::queue::{Proposal, ProposalQueue, UnappliedProposals};
 use self::reads::ReadIndexQueue;
+use self::reclaim::Reclaimer;
 use self::shutdown::Shutdown;
 use self::snapshots::SnapshotTracker;
 use self::storage::Transfers;
@@ -58,8 +60,8 @@ pub struct OrderLimits {
     /// The maximum number of uncommitted batches. A lower limit yields larger batches. A higher limit keeps the pipeline full
     /// during a slow disk write.
     pub in_flight_max: u64,
-    /// The minimum growth of the log, in bytes, between two checkpoints. The interval is raised to six times the size of the last
-    /// checkpoint, so that checkpoints add at most a fifth to the log's write volume.
+    /// The minimum growth of the log, in bytes, between two checkpoints. The interval approaches six times the size of a large
+    /// checkpoint, so that checkpoints add little to the log's write volume.
     pub snapshot_bytes: u64,
     /// The maximum growth of the log, in bytes, between two checkpoints, so that the log does not fill up.
     pub snapshot_bytes_max: u64,
@@ -79,6 +81,8 @@ pub struct OrderLimits {
     pub shutdown_checkpoint_bytes: u64,
     /// Linearizable reads fail after this long without a leader.
     pub read_timeout: Nanos,
+    /// How often the node looks for disk space to return.
+    pub reclaim_interval: Nanos,
 }
 
 impl Default for OrderLimits {
@@ -104,6 +108,7 @@ impl OrderLimits {
             apply_batches_max: 64,
             read_ahead_bytes: 16 << 20,
             shutdown_checkpoint_bytes: 64 << 20,
+            reclaim_interval: Nanos::from_millis(5_000),
             read_timeout: Nanos::from_millis(5_000),
         }
     }
@@ -153,6 +158,7 @@ pub struct Order {
     snapshots: SnapshotTracker,
     transfers: Transfers,
     disk_space: SpaceMonitor,
+    reclaimer: Reclaimer,
 
     // Output.
     /// A buffer for the replica's effects.
@@ -198,6 +204,7 @@ impl Order {
             snapshots: SnapshotTracker::new(checkpoints, replica.log().bytes_above(base.index)),
             transfers: Transfers::default(),
             disk_space: SpaceMonitor::new(),
+            reclaimer: Reclaimer::default(),
             effects: Vec::new(),
             outbox: Vec::new(),
             links_seen: 0,
@@ -211,6 +218,7 @@ impl Order {
             shutdown: None,
             replica,
         };
+        order.publish_peer_counts();
         if let Some(newest_snapshot) = newest_snapshot.filter(|_| order.load_next_snapshot()) {
             order.replica.begin_loading(newest_snapshot);
         }
@@ -389,12 +397,8 @@ impl Order {
             Msg::Digest { index, digest } => self.compare_digest(from, index, digest),
             Msg::FetchSnapshot { index, .. } => self.replica.on_fetch_progress(now, from, index),
             Msg::FetchDelta { index, since, offset, .. } => self.on_delta_request(now, from, index, since, offset),
-            Msg::LeafRequest { offset, request } => {
-                self.send_to_storage(StorageIn::LeafRequest { from, offset, request })
-            }
-            Msg::LeafResponse { offset, bytes } => {
-                self.send_to_storage(StorageIn::LeafResponse { from, offset, bytes })
-            }
+            Msg::LeafRequest { id, request } => self.send_to_storage(StorageIn::LeafRequest { from, id, request }),
+            Msg::LeafResponse { id, bytes } => self.send_to_storage(StorageIn::LeafResponse { from, id, bytes }),
             msg => unreachable!("the replica handles {msg:?}"),
         }
     }
@@ -503,6 +507,7 @@ impl Order {
                             reads.push(edge_reads);
                         }
                     }
+                    EdgeIn::Defragment => self.reclaimer.request(),
                     EdgeIn::MemberChange { tag, change } => {
                         self.on_change_request(now, Requester::Client { edge_id: edge_id as u8, tag }, change);
                     }

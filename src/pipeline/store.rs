@@ -136,6 +136,7 @@ impl Store {
             (Op::Superblock, Ok(_)) => self.on_superblock_written(disk),
             (Op::Repair(index), Ok(_)) => self.on_repaired(index),
             (Op::CreateSegment, result) => self.on_created(now, result.map(|_| ()), disk),
+            (Op::RemoveSegment, result) => self.on_removed(result.err()),
             (Op::Fetch(id), result) => self.on_fetched(id, result.ok().flatten(), disk),
             (_, Err(fault)) => self.fail(fault),
         }
@@ -158,6 +159,7 @@ impl Store {
         self.write_queued(now, disk);
         self.report_durable();
         self.ensure_spare_segment(now, disk);
+        self.reclaim(disk);
         if !self.damage.repairs.is_empty() && !self.superblock.is_truncating() {
             self.start_repairs(disk);
         }
@@ -200,6 +202,7 @@ impl Store {
                 assert!(below <= self.superblock.pending_base().unwrap_or(base).next(), "recycling above the base");
                 self.recycle_below = below;
             }
+            StoreIn::Reclaim => self.space.is_reclaiming = true,
             StoreIn::Repair { .. } if !self.can_accept_repair() => return Some(request),
             StoreIn::Repair { batch } => self.repair(batch, disk),
             StoreIn::Fetch { .. } if self.fetches.is_full() => return Some(request),
@@ -375,7 +378,7 @@ impl Store {
             self.outbox.push_back(StoreOut::LogReset { epoch });
         }
         if change.file_count.is_some() {
-            self.on_segment_registered();
+            self.on_file_count_saved(disk);
         }
         self.superblock.start(&self.log, &mut self.ops, disk);
     }

@@ -82,6 +82,9 @@ const FREES_PER_STEP: usize = 250;
 const COMPACT_STEPS_MAX: u32 = 4;
 /// Even when disk space is short, the history may grow to this size.
 const HISTORY_BYTES_MIN: u64 = 2 << 20;
+/// Automatic compaction keeps the history below this size, unless the keys themselves are larger. The checkpoints and the log grow
+/// with the history, and together take more than five times this size.
+const SMALL_STATE_HISTORY_BYTES: u64 = 256 << 20;
 /// The maximum size of the history in bytes, until a `SET_BUDGET` command changes it.
 pub const BUDGET_DEFAULT: u64 = 512 << 20;
 
@@ -284,6 +287,7 @@ impl Kv {
         let allowed_bytes = self
             .history_bytes_max
             .min((self.leader.history_space_bytes / 4 * 3).max(HISTORY_BYTES_MIN))
+            .min(self.store.live_bytes.max(SMALL_STATE_HISTORY_BYTES))
             .min(self.leader.auto_compact_limit?);
         if self.is_freeing_history || self.store.history_bytes() < allowed_bytes / 4 * 3 {
             return None;
@@ -303,6 +307,7 @@ impl Realm for Kv {
         self.applied_at = ctx.ticks;
         self.level = ctx.level;
         self.store.tables[KEYS].trim_read_cache();
+        self.store.history.trim_read_cache();
         self.auto_compactor.advance(ctx.ticks, self.store.revision);
         let payload_u64 = command.payload.try_into().map(u64::from_le_bytes);
         let status = match (command.envelope.kind, payload_u64) {

@@ -217,13 +217,14 @@ pub enum Msg {
         since: Index,
         offset: u64,
     },
-    /// Requests the records of a leaf (a page of a table) that is damaged on the sender's disk. The response echoes `offset`.
+    /// Requests the records of a leaf (a page of a table) that is damaged on the sender's disk. The response echoes `id`.
     LeafRequest {
-        offset: u64,
+        id: u64,
         request: Vec<u8>,
     },
+    /// `bytes` is empty if the sender does not have the records.
     LeafResponse {
-        offset: u64,
+        id: u64,
         bytes: Vec<u8>,
     },
 }
@@ -367,8 +368,8 @@ impl Msg {
             Msg::FetchDelta { epoch, index, since, offset } => {
                 writer.u8(26).u64(epoch.0).u64(index.0).u64(since.0).u64(*offset)
             }
-            Msg::LeafRequest { offset, request } => writer.u8(27).u64(*offset).bytes(request),
-            Msg::LeafResponse { offset, bytes } => writer.u8(28).u64(*offset).bytes(bytes),
+            Msg::LeafRequest { id, request } => writer.u8(27).u64(*id).bytes(request),
+            Msg::LeafResponse { id, bytes } => writer.u8(28).u64(*id).bytes(bytes),
             Msg::MembershipRequest => writer.u8(29),
         };
         let fixed_len = (out.len() - start - HEADER_BYTES) as u32;
@@ -519,8 +520,8 @@ impl Msg {
                 since: reader.index()?,
                 offset: reader.u64()?,
             },
-            27 => Msg::LeafRequest { offset: reader.u64()?, request: reader.bytes()? },
-            28 => Msg::LeafResponse { offset: reader.u64()?, bytes: reader.bytes()? },
+            27 => Msg::LeafRequest { id: reader.u64()?, request: reader.bytes()? },
+            28 => Msg::LeafResponse { id: reader.u64()?, bytes: reader.bytes()? },
             29 => Msg::MembershipRequest,
             _ => return None,
         };

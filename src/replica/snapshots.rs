@@ -22,6 +22,15 @@ impl Replica {
         }
     }
 
+    /// Asks the leader for a batch at which all members take a snapshot. The request may be lost.
+    pub fn request_new_snapshot(&mut self) {
+        if self.is_leader() {
+            self.snapshots.request();
+        } else if let Some(leader) = self.leader() {
+            self.send(leader, Msg::SnapshotRequest { epoch: self.promised(), newer_than: Index(u64::MAX) });
+        }
+    }
+
     /// Called when writing a local snapshot has failed.
     pub fn on_snapshot_failed(&mut self) {
         self.snapshots.on_save_failed();
@@ -257,7 +266,7 @@ impl Replica {
             }
             return;
         }
-        if let Some(peer) = self.peer_mut(from) {
+        if let Some(peer) = self.peer_mut(from).filter(|_| newer_than.0 < u64::MAX) {
             peer.needs_snapshot_countdown = 2;
         }
         // Offer only a snapshot that a majority will have once this follower has it, because the follower may drop its log only

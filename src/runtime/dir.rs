@@ -9,7 +9,7 @@ use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_base::ports::{self, DiskFault};
 use quorate_base::{BlockMut, Index, PAGE};
@@ -231,6 +231,17 @@ impl DataDir {
             Ok(Some(ShrinkingFile { file, path, handle, current_len, target_len: Some(len) }))
         };
         attempt().map_err(|e| disk_fault("truncation", file, len, e))
+    }
+
+    /// Punches a hole, and then pauses for as long as that took.
+    pub fn discard(&self, file: ports::File, offset: u64, len: u64) -> Result<(), DiskFault> {
+        let attempt = || {
+            let (started_at, handle) =
+                (Instant::now(), open_with_retry(OpenOptions::new().write(true), &self.path_of(file))?);
+            fallocate(&handle, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, len)?;
+            handle.sync_all().map(|()| std::thread::sleep(started_at.elapsed()))
+        };
+        attempt().map_err(|e| disk_fault("discarding", file, offset, e))
     }
 
     /// Renames `SPARE_FILE` to `file`, or returns false if there is no spare. First cuts off the last page, which holds the old

@@ -17,6 +17,7 @@ use crate::waker::LoopWaker;
 pub enum Job {
     Create { token: u64, file: File, len: u64 },
     Truncate { token: u64, file: File, len: u64 },
+    Discard { token: u64, file: File, offset: u64, len: u64 },
     Remove { token: u64, file: File },
 }
 
@@ -84,6 +85,9 @@ fn next_event(
                 Ok(Some(file)) => shrinking_files.push_back((token, file)),
                 result => return Some(DiskEvent::Written { token, result: result.map(drop) }),
             },
+            Ok(Job::Discard { token, file, offset, len }) => {
+                return Some(DiskEvent::Written { token, result: dir.discard(file, offset, len) });
+            }
             Ok(Job::Remove { token, file }) => match dir.begin_remove(file) {
                 Ok(Some(file)) => shrinking_files.push_back((token, file)),
                 result => return Some(DiskEvent::Removed { token, result: result.map(drop) }),

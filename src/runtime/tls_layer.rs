@@ -566,6 +566,10 @@ impl<P: Ports> Disk for TlsPorts<'_, P> {
         self.ports.truncate(token, file, len);
     }
 
+    fn discard(&mut self, token: u64, file: File, offset: u64, len: u64) {
+        self.ports.discard(token, file, offset, len);
+    }
+
     fn remove(&mut self, token: u64, file: File) {
         self.ports.remove(token, file);
     }

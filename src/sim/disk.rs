@@ -112,6 +112,7 @@ enum DiskOp {
     Read { file: File, offset: u64, len: usize },
     Create { file: File, len: u64 },
     Truncate { file: File, len: u64 },
+    Discard { file: File, range: Range<u64> },
     Remove { file: File },
 }
 
@@ -349,6 +350,10 @@ impl VirtualDisk {
             }
             DiskOp::Create { file, len } => DiskEvent::Created { token, result: self.finish_create(file, len) },
             DiskOp::Truncate { file, len } => DiskEvent::Written { token, result: self.finish_truncate(file, len) },
+            DiskOp::Discard { file, range } => {
+                self.erase(file, range);
+                DiskEvent::Written { token, result: Ok(()) }
+            }
             DiskOp::Remove { file } => {
                 self.remove_file(file);
                 DiskEvent::Removed { token, result: Ok(()) }
@@ -507,6 +512,12 @@ impl Disk for VirtualDisk {
 
     fn truncate(&mut self, token: u64, file: File, len: u64) {
         self.start(token, DiskOp::Truncate { file, len });
+    }
+
+    fn discard(&mut self, token: u64, file: File, offset: u64, len: u64) {
+        // The bytes may be lost at any time until the operation completes.
+        self.erase(file, offset..offset + len);
+        self.start(token, DiskOp::Discard { file, range: offset..offset + len });
     }
 
     fn remove(&mut self, token: u64, file: File) {

@@ -3,7 +3,7 @@
 use quorate_base::ports::File;
 use quorate_base::{Incarnation, Membership, Nanos, NodeId, PAGE, Role, Step};
 use quorate_pipeline::layout::Stage;
-use quorate_pipeline::message::AdminRequest;
+use quorate_pipeline::message::{AdminRequest, EdgeIn};
 use quorate_replica::Replica;
 
 use crate::faults::Fault;
@@ -47,6 +47,15 @@ pub enum FaultStep {
 }
 
 impl World {
+    /// Makes a running node return its unused disk space.
+    pub fn defragment(&mut self, node: NodeId) {
+        let to_order = &mut self.machines[node].process.as_mut().expect("the node is running").edges[0].to_order;
+        if to_order.free_slots() > 0 {
+            to_order.send(EdgeIn::Defragment);
+            self.wake(node, Nanos(0));
+        }
+    }
+
     /// Injects one of this world's faults, chosen at random.
     pub fn inject(&mut self) {
         let fault = *self.fault_rng.pick(&self.swarm.enabled_faults);
@@ -58,6 +67,10 @@ impl World {
         let leader = self.leader().unwrap_or(node);
         self.log(|| format!("fault: {fault:?} (node {node}, leader {leader})"));
         self.stats.faults += 1;
+        // In a third of the worlds, the faults meet nodes that are shrinking their files.
+        if self.swarm.fault_count % 3 == 1 && self.stats.faults.is_multiple_of(3) {
+            running_nodes.iter().for_each(|node| self.defragment(*node));
+        }
         let duration = Nanos::from_millis(self.fault_rng.between(1, self.swarm.election_timeout_ms * 6));
         match fault {
             Fault::Crash => self.crash(node, false, false),

@@ -231,6 +231,10 @@ impl Disk for VirtualPorts<'_> {
     fn truncate(&mut self, token: u64, file: File, len: u64) {
         Disk::truncate(self.disk, token, file, len);
     }
+    fn discard(&mut self, token: u64, file: File, offset: u64, len: u64) {
+        self.disk.discard(token, file, offset, len);
+    }
+
     fn remove(&mut self, token: u64, file: File) {
         Disk::remove(self.disk, token, file);
     }
@@ -258,6 +262,8 @@ pub fn tuning(swarm: &SwarmConfig, seed: u64) -> Tuning {
     tuning.order.retained_batches = swarm.retained_batches;
     tuning.order.retained_bytes = swarm.params.usable_bytes() / 4;
     tuning.order.transfer_retained_bytes = swarm.params.usable_bytes() / 2;
+    tuning.order.reclaim_interval = Nanos::from_millis(1_000);
+    tuning.checkpoints.spare_page_bytes = 8 << 10;
     tuning.window_bytes = 64 << 10;
     tuning.window_count = 8;
     tuning.pending_bytes = 512 << 10;

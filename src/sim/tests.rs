@@ -1,5 +1,6 @@
 //! Tests of single failure scenarios, in worlds without other faults.
 
+mod repair;
 mod snapshots;
 mod worlds;
 

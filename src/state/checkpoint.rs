@@ -18,6 +18,7 @@ mod open;
 mod repair;
 mod runs;
 mod saved_tables;
+mod scan;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -27,8 +28,9 @@ pub use checkpoint_index::{CheckpointIndex, IndexedLeaf};
 pub use delta::{DeltaReceiver, DeltaSender, ReceiveStep, SnapshotConverter};
 pub use memory::{ColdLeaves, LeafLoader, LoadedLeaves, Preloader};
 pub use open::{CheckpointOpener, LeafMode, OpenedCheckpoint};
-pub use repair::{RepairRequest, RepairResponder};
+pub use repair::{RepairRequest, RepairResponder, RepairSource};
 pub use saved_tables::{ChangedLeaves, CheckpointStart, FoundLeaves, SavedTables, TableReplaced};
+pub use scan::IndexScan;
 pub use write::{CheckpointWriter, WriteStep};
 
 pub use crate::location::{CorruptionError, Location, PartId};
@@ -64,12 +66,24 @@ pub trait ReadTask {
 pub struct ReadRequest {
     pub offset: u64,
     pub len: usize,
+    /// The offset of a second copy of these bytes.
+    copy_offset: Option<u64>,
     tag: ReadTag,
 }
 
 impl ReadRequest {
     fn new(location: Location, tag: ReadTag) -> ReadRequest {
-        ReadRequest { offset: location.offset, len: location.len as usize, tag }
+        ReadRequest { offset: location.offset, len: location.len as usize, copy_offset: None, tag }
+    }
+
+    /// The same read from the second copy, if there is one.
+    pub fn second_copy(self) -> Option<ReadRequest> {
+        Some(ReadRequest { offset: self.copy_offset?, copy_offset: None, ..self })
+    }
+
+    /// Whether peers can supply these bytes. They cannot supply the index, because each node has its own.
+    pub fn is_replicated(&self) -> bool {
+        !matches!(self.tag, ReadTag::IndexChunk(..))
     }
 }
 

@@ -6,19 +6,23 @@
 //!
 //! Entries are stored back to back in reference-counted blocks. `freeze` copies a pointer to each block, and the first append
 //! afterwards copies the last block. The sizes of the entries alone determine where a block ends, and only whole blocks are
-//! dropped. All replicas therefore have the same blocks, and the digest is a sum over blocks.
+//! dropped. All replicas therefore have the same blocks, and the digest is a sum over blocks. The oldest blocks may be on disk
+//! only (`paging`).
 
 mod links;
+mod paging;
 #[cfg(test)]
 mod tests;
 
 use std::collections::VecDeque;
 
 use links::Links;
+pub use paging::SavedBlocks;
+use paging::{Paging, Summary};
 use quorate_base::checksum::{hash64, hash128_seeded};
 use triomphe::Arc;
 
-use crate::table::{OutOfOrder, prefetch_lines};
+use crate::table::{OnDamage, OutOfOrder, prefetch_lines};
 use crate::varint;
 
 /// A block is full once it reaches this size. A history of 4 GiB then has eight thousand blocks, so `freeze` takes less than a
@@ -42,6 +46,7 @@ pub struct History {
     /// The memory of a dropped block, for reuse.
     spare_block: Option<Block>,
     superseded_bytes: u64,
+    paging: Paging,
 }
 
 /// A point-in-time view of a history, for a single sequential scan.
@@ -51,6 +56,7 @@ pub struct FrozenHistory {
     /// The entry count and the digest of the whole history.
     pub(crate) count: u64,
     pub(crate) digest: u128,
+    paging: Paging,
 }
 
 /// Yields the blocks for `History::load`, and keeps no reference to a block that it has returned.
@@ -58,7 +64,8 @@ impl Iterator for FrozenHistory {
     type Item = Arc<Block>;
 
     fn next(&mut self) -> Option<Arc<Block>> {
-        self.blocks.pop_front()
+        let block = self.blocks.pop_front()?;
+        if block.is_evicted() { self.paging.read(&block, OnDamage::Wait).map(Arc::new) } else { Some(block) }
     }
 }
 
@@ -77,6 +84,8 @@ pub struct Block {
     has_no_deletes: bool,
     /// The positions in this block of the entries that create or delete a key. `None` for a block that was loaded from disk.
     lifecycle_entries: Option<Vec<u32>>,
+    /// Set if the block is evicted. `bytes` is empty then.
+    summary: Option<Box<Summary>>,
 }
 
 /// An entry's effect on its key.
@@ -101,11 +110,23 @@ pub struct Entry<'a> {
 impl Block {
     /// The size of the stored form, which is `ends` followed by `bytes`.
     pub(crate) fn stored_len(&self) -> usize {
-        self.ends.as_flattened().len() + self.bytes.len()
+        self.ends.as_flattened().len() + self.entry_bytes()
+    }
+
+    /// Replaces the content of `out` with the stored form.
+    pub(crate) fn store(&self, out: &mut Vec<u8>) {
+        assert!(!self.is_evicted(), "the history block at {} is neither in memory nor in the checkpoint", self.first);
+        out.clear();
+        out.extend_from_slice(self.ends.as_flattened());
+        out.extend_from_slice(&self.bytes);
+    }
+
+    fn entry_bytes(&self) -> usize {
+        self.start(self.ends.len())
     }
 
     fn is_full(&self) -> bool {
-        self.bytes.len() >= BLOCK_BYTES
+        self.bytes.len() >= BLOCK_BYTES || self.is_evicted()
     }
 
     fn end(&self) -> u64 {
@@ -143,6 +164,7 @@ impl Block {
         self.first = first;
         self.has_no_deletes = true;
         self.lifecycle_entries.get_or_insert_default().clear();
+        self.summary = None;
         self.ends.clear();
         self.bytes.clear();
     }
@@ -176,9 +198,9 @@ impl History {
     pub fn bytes_from(&self, number: u64) -> u64 {
         let block_bytes = |block: &Arc<Block>| {
             let skipped_count = number.saturating_sub(block.first).min(block.ends.len() as u64) as usize;
-            (block.bytes.len() - block.start(skipped_count)) as u64
+            (block.entry_bytes() - block.start(skipped_count)) as u64
         };
-        self.blocks.iter().map(block_bytes).sum()
+        self.blocks.iter().rev().take_while(|block| block.end() > number).map(block_bytes).sum()
     }
 
     /// The total bytes of the blocks that were copied or dropped while a view shared them. See `Table::superseded_bytes`.
@@ -283,7 +305,8 @@ impl History {
             && let Some(block) = self.blocks.pop_front()
         {
             self.sealed_digest = self.sealed_digest.wrapping_sub(block.digest);
-            self.bytes -= block.bytes.len() as u64;
+            self.bytes -= block.entry_bytes() as u64;
+            self.paging.on_dropped(&block);
             if Arc::strong_count(&block) > 1 {
                 self.superseded_bytes += block.bytes.capacity() as u64;
             }
@@ -309,14 +332,16 @@ impl History {
     }
 
     pub fn entry(&self, number: u64) -> Option<Entry<'_>> {
-        let block = &self.blocks[self.block_index(number)?];
+        let block = self.paging.load(&self.blocks[self.block_index(number)?]);
         Some(block.entry((number - block.first) as usize))
     }
 
     /// The blocks that hold the entries from `number` on, each with the position of the first such entry in it.
     fn blocks_from(&self, number: u64) -> impl Iterator<Item = (&Block, usize)> {
         let index = self.block_index(number.max(self.first())).unwrap_or(self.blocks.len());
-        self.blocks.range(index..).map(move |block| (&**block, number.saturating_sub(block.first) as usize))
+        self.blocks
+            .range(index..)
+            .map(move |block| (self.paging.load(block), number.saturating_sub(block.first) as usize))
     }
 
     /// Iterates over entry `number` and all later entries.
@@ -342,11 +367,15 @@ impl History {
         })
     }
 
-    /// Binary-searches for the number of the first entry for which `is_before` returns false.
+    /// Binary-searches for the number of the first entry for which `is_before` returns false. That function may read only the
+    /// first eight bytes of a body.
     pub fn partition_point(&self, is_before: impl Fn(&[u8]) -> bool) -> u64 {
-        let block_count = self.blocks.partition_point(|block| is_before(block.entry(0).body));
+        let block_count = self.blocks.partition_point(|block| is_before(block.first_and_last()[0]));
         let Some(block) = block_count.checked_sub(1).map(|index| &self.blocks[index]) else { return self.first() };
-        let (mut low, mut high) = (0, block.ends.len());
+        if is_before(block.first_and_last()[1]) {
+            return block.end();
+        }
+        let (block, mut low, mut high) = (self.paging.load(block), 0, block.ends.len());
         while low < high {
             let middle = low.midpoint(high);
             if is_before(block.entry(middle).body) {
@@ -360,10 +389,10 @@ impl History {
 
     /// Returns the count and total size of up to `max_entries` entries, starting at `number` and ending within its block.
     /// Compaction uses this to skip entries without reading them. Returns `None` if the block may contain a deletion, or if
-    /// `can_drop` returns false for the block's last entry.
+    /// `can_drop` returns false for the first eight bytes of the block's last entry.
     pub fn skip_entries(&self, number: u64, max_entries: u64, can_drop: impl Fn(&[u8]) -> bool) -> Option<(u64, u64)> {
         let block = &self.blocks[self.block_index(number)?];
-        if !block.has_no_deletes || !can_drop(block.entry(block.ends.len() - 1).body) {
+        if !block.has_no_deletes || !can_drop(block.first_and_last()[1]) {
             return None;
         }
         let index = (number - block.first) as usize;
@@ -384,7 +413,7 @@ impl History {
             return self.links.walk_back(number, limit, steps);
         }
         let mut current = number;
-        while let Some(older) = self.entry(current).and_then(|entry| entry.previous).filter(|older| *older >= limit) {
+        while let Some(older) = self.predecessor(current).filter(|older| *older >= limit) {
             current = older;
             *steps += 1;
         }
@@ -394,11 +423,24 @@ impl History {
     /// Returns a read-only view. A view has no links, so it does not support `successor`.
     pub fn view(&self) -> History {
         let History { end, bytes, sealed_digest, .. } = *self;
-        History { blocks: self.blocks.clone(), end, bytes, sealed_digest, is_view: true, ..History::default() }
+        History {
+            blocks: self.blocks.clone(),
+            end,
+            bytes,
+            sealed_digest,
+            is_view: true,
+            paging: self.paging.for_view(),
+            ..History::default()
+        }
     }
 
     /// Returns a frozen view for a single sequential scan.
     pub fn freeze(&self) -> FrozenHistory {
-        FrozenHistory { blocks: self.blocks.clone(), count: self.len(), digest: self.digest() }
+        FrozenHistory {
+            blocks: self.blocks.clone(),
+            count: self.len(),
+            digest: self.digest(),
+            paging: self.paging.for_view(),
+        }
     }
 }

@@ -36,7 +36,7 @@ pub(crate) use image::{LeafDecoder, LeafImage};
 use inner::{Children, Inner, Node};
 pub use key::{KeyTooLong, TableKey};
 use leaf::Leaf;
-pub use leaf::{LeafReader, LeafRef, LeafRequest, PrefetchSet};
+pub use leaf::{LeafReader, LeafRef, LeafRequest, OnDamage, PrefetchSet};
 pub use leaf_requests::{LeafPrefetcher, ScanRange};
 pub(crate) use load::InnerNodeBuilder;
 pub use load::{Builder, OutOfOrder};

@@ -17,6 +17,7 @@ use tracing::Span;
 use crate::CheckpointConfig;
 use crate::message::{StateProgress, StateRequest, StorageOut};
 use crate::pages::{Outcome, Plan};
+use crate::reads::ReadScheduler;
 use crate::scrubber::Scrubber;
 use crate::stage::Context;
 
@@ -41,6 +42,8 @@ pub struct Checkpointer {
 struct ActiveCheckpoint {
     base: Base,
     writer: CheckpointWriter,
+    /// Reads the previous checkpoint for the writer.
+    reads: Option<ReadScheduler>,
     is_frequent: bool,
     phase: Phase,
     total_bytes: u64,
@@ -113,8 +116,9 @@ impl Checkpointer {
         let span = tracing::error_span!("checkpoint", index = %base.index);
         tracing::debug!(parent: &span, log_bytes = self.schedule.progress.log_bytes, "started");
         let (is_frequent, phase) = (self.schedule.on_begun(cx.now, base.index), Phase::Planning);
+        let reads = self.root.clone().map(ReadScheduler::new);
         self.active =
-            Some(ActiveCheckpoint { base, writer, is_frequent, phase, total_bytes: 0, written_bytes: 0, span });
+            Some(ActiveCheckpoint { base, writer, reads, is_frequent, phase, total_bytes: 0, written_bytes: 0, span });
         self.unconfirmed_starts += 1;
         cx.send_to_order(StorageOut::CheckpointStarted { index: base.index });
     }
@@ -128,6 +132,14 @@ impl Checkpointer {
         match (&mut self.active, changed) {
             (Some(active), Ok(changed)) => active.writer.on_changed(changed),
             _ => self.abandon(cx),
+        }
+    }
+
+    pub fn on_read(&mut self, cx: &mut Context, read_id: u64, bytes: &[u8]) {
+        if let Some(ActiveCheckpoint { writer, reads: Some(reads), .. }) = &mut self.active
+            && reads.on_read(writer, &mut cx.reads, read_id, bytes).is_err()
+        {
+            writer.end_read();
         }
     }
 
@@ -153,6 +165,9 @@ impl Checkpointer {
             if has_work(self, cx) {
                 self.step(cx);
             }
+        }
+        if let Some(ActiveCheckpoint { writer, reads: Some(reads), .. }) = &mut self.active {
+            reads.start_reads(writer, &mut cx.reads);
         }
         self.update_dirty_limit(cx, can_begin);
         if has_work(self, cx) {
@@ -228,17 +243,17 @@ impl Checkpointer {
         }
     }
 
-    /// The dirty leaves may exceed `dirty_bytes_max` in proportion to the checkpoint's progress, up to twice that limit. Writes do
-    /// not stall while the node waits to retry a failed checkpoint, because deletions must proceed when the disk is full.
+    /// The dirty leaves may exceed `dirty_bytes_max` in proportion to the checkpoint's progress, up to twice that limit. After a
+    /// failed checkpoint, only the memory budget limits them, because deletions must proceed when the disk is full.
     fn update_dirty_limit(&mut self, cx: &mut Context, can_begin: bool) {
         let base_limit = cx.config.limits.dirty_bytes_max;
         let limit = match self.active {
+            _ if self.schedule.has_failed || !can_begin => u64::MAX,
             Some(ActiveCheckpoint { total_bytes, written_bytes, .. }) if self.schedule.progress.is_memory_low => {
                 let headroom = u128::from(base_limit) * u128::from(written_bytes.min(total_bytes))
                     / u128::from(total_bytes.max(1));
                 base_limit + headroom as u64
             }
-            None if self.schedule.has_failed || !can_begin => u64::MAX,
             _ => 2 * base_limit,
         };
         if std::mem::replace(&mut self.dirty_limit, limit) != limit {
@@ -267,7 +282,8 @@ impl Checkpointer {
         cx.config.volume.checkpoints.completed.add(1);
         cx.config.volume.checkpoint_times.record(elapsed);
         cx.pages.root_files.keep(base.index);
-        cx.send_to_apply(StateRequest::Commit(cx.config.leaf_reader(&root)));
+        let reader = cx.config.leaf_reader(&root);
+        cx.send_to_apply(StateRequest::Commit(reader.clone(), reader.map(|reader| self.index.saved_blocks(reader))));
         cx.send_to_order(StorageOut::CheckpointSaved { base, root });
     }
 

@@ -29,6 +29,8 @@ pub struct CheckpointLimits {
     pub memory_used: fn() -> u64,
     /// When memory is low, a checkpoint is due at this many bytes of dirty leaves, because dirty leaves cannot be evicted.
     pub dirty_bytes_max: u64,
+    /// The free space that the page files keep, so that a checkpoint succeeds even if other programs fill the file system.
+    pub spare_page_bytes: u64,
     /// The minimum duration of one pass of the scrubber, which verifies all extents in the background.
     pub scrub_period: Nanos,
     /// How long clients may wait for the repair of a leaf before the node restarts to fall back to another checkpoint.
@@ -41,6 +43,13 @@ impl CheckpointLimits {
     /// The bytes in use beyond `memory_budget`.
     pub fn excess_bytes(&self) -> u64 {
         (self.memory_used)().saturating_sub(self.memory_budget)
+    }
+
+    /// How many of the history's `resident_bytes` should leave memory. Reading evicted history is slow, so it may take half of the
+    /// budget, unless the eviction of leaves fails to keep the budget.
+    pub fn excess_history_bytes(&self, resident_bytes: u64) -> u64 {
+        let divisor = if self.excess_bytes() > self.memory_budget / 32 { 16 } else { 2 };
+        resident_bytes.saturating_sub(self.memory_budget / divisor)
     }
 
     /// Whether tables and histories with a total size of `bytes` fit into `memory_budget`, allowing an extra quarter for inner
@@ -61,6 +70,7 @@ impl Default for CheckpointLimits {
             memory_budget: u64::MAX,
             memory_used: || 0,
             dirty_bytes_max: u64::MAX / 4,
+            spare_page_bytes: 32 << 20,
             scrub_period: Nanos::from_millis(600_000),
             repair_timeout: Nanos::from_millis(5_000),
             sleep: |_| {},

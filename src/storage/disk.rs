@@ -28,6 +28,7 @@ pub enum Request {
     Read { offset: u64, len: usize },
     Create,
     Truncate { len: u64 },
+    Discard { offset: u64, len: u64 },
     Remove,
 }
 
@@ -58,6 +59,7 @@ impl DiskQueue {
                 Request::Read { offset, len } => disk.read(token, file, offset, len),
                 Request::Create => disk.create(token, file, 0),
                 Request::Truncate { len } => disk.truncate(token, file, len),
+                Request::Discard { offset, len } => disk.discard(token, file, offset, len),
                 Request::Remove => disk.remove(token, file),
             }
         }

@@ -15,6 +15,7 @@
 //!
 //! [`snapshot_files`], [`Conversion`] and [`load`] use blocking calls, at startup and in tools.
 
+mod blocking_reads;
 mod checkpointer;
 mod config;
 mod convert;
@@ -31,6 +32,7 @@ mod stage;
 mod transfers;
 pub mod volume;
 
+pub use blocking_reads::read_blocking;
 pub use config::{CheckpointConfig, CheckpointLimits};
 pub use convert::{Conversion, ConvertError};
 pub use loader::{LoadError, load};

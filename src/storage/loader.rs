@@ -8,13 +8,14 @@ use quorate_journal::pages::Root;
 use quorate_realms::InconsistentState;
 use quorate_realms::machine::Machine;
 use quorate_state::checkpoint::{
-    CheckpointIndex, CheckpointOpener, CorruptionError, LeafMode, LeafReader, OpenedCheckpoint, ReadTask,
+    CheckpointIndex, CheckpointOpener, CorruptionError, LeafMode, LeafReader, OpenedCheckpoint, ReadRequest, ReadTask,
 };
 use quorate_state::snapshot::LoadedPart;
 
 use crate::CheckpointConfig;
+use crate::blocking_reads::read_blocking;
 use crate::message::LoadedState;
-use crate::reads::{ReadScheduler, read_blocking};
+use crate::reads::ReadScheduler;
 use crate::stage::Context;
 
 pub struct LoadedCheckpoint {
@@ -51,9 +52,9 @@ impl Load {
         Load { base, is_local, is_paused: false, has_dropped_state: false, reads, opener: None, read_error: None }
     }
 
-    pub fn on_read(&mut self, read_id: u64, bytes: &[u8]) {
+    pub fn on_read(&mut self, cx: &mut Context, read_id: u64, bytes: &[u8]) {
         if let Some(opener) = self.opener.as_deref_mut().filter(|_| self.read_error.is_none()) {
-            self.read_error = self.reads.on_read(opener, read_id, bytes).err();
+            self.read_error = self.reads.on_read(opener, &mut cx.reads, read_id, bytes).err();
         }
     }
 
@@ -67,7 +68,14 @@ impl Load {
         let root = self.reads.root.clone();
         let mut opener = match self.opener.take() {
             Some(opener) => opener,
-            None => Box::new(open(&root, self.leaf_mode(&cx.config))?),
+            None => {
+                let leaf_mode = self.leaf_mode(&cx.config);
+                // A full check follows a failed repair. It keeps no leaf, so a repair now would only hide the damage.
+                self.reads.repairs = leaf_mode != LeafMode::Verify;
+                let mut opener = Box::new(open(&root, leaf_mode)?);
+                opener.history_bytes_max = cx.config.reader.as_ref().map(|_| cx.config.limits.memory_budget / 4);
+                opener
+            }
         };
         if opener.has_work() {
             opener.step()?;
@@ -104,10 +112,13 @@ fn build_state(
     let OpenedCheckpoint { mut parts, checkpoint, saved_tables } = opener.finish()?;
     // Attach the leaf reader before `install`, because a realm may read records while it rebuilds its indexes.
     for (realm, table_number, part) in &mut parts {
-        if let (LoadedPart::Table(table), Some(leaf_reader)) = (part, &leaf_reader)
-            && checkpoint.paged_tables().any(|id| id == [*realm, *table_number])
-        {
-            table.attach([*realm, *table_number], leaf_reader.clone());
+        let (id, Some(leaf_reader)) = ([*realm, *table_number], leaf_reader.clone()) else { break };
+        match part {
+            LoadedPart::Table(table) if checkpoint.paged_tables().any(|other| other == id) => {
+                table.attach(id, leaf_reader)
+            }
+            LoadedPart::Table(_) => {}
+            LoadedPart::History(history) => history.attach(checkpoint.saved_blocks(leaf_reader)),
         }
     }
     let mut machine = Machine::new();
@@ -124,9 +135,12 @@ pub fn load(
     let mut opener = open(root, LeafMode::Load)?;
     loop {
         while let Some(request) = opener.next_read() {
-            let mut try_read =
-                || opener.on_read(&request, &read_blocking(root, request.offset, request.len, &mut read));
-            try_read().or_else(|_| try_read())?;
+            let mut try_read = |request: ReadRequest| {
+                opener.on_read(&request, &read_blocking(root, request.offset, request.len, &mut read))
+            };
+            try_read(request)
+                .or_else(|_| try_read(request))
+                .or_else(|error| try_read(request.second_copy().ok_or(error)?))?;
         }
         if !opener.has_work() {
             return Ok(build_state(base, opener, None)?.0.machine);

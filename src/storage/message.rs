@@ -12,9 +12,10 @@ use quorate_realms::Machine;
 use quorate_state::PrefetchSet;
 use quorate_state::checkpoint::{
     ChangedLeaves, CheckpointStart, ColdLeaves, FoundLeaves, IndexedLeaf, LeafReader, LoadedLeaves, RepairRequest,
-    SavedTables, TableReplaced,
+    RepairSource, SavedTables, TableReplaced,
 };
-use quorate_state::table::DirtyStats;
+use quorate_state::history::SavedBlocks;
+use quorate_state::table::{DirtyStats, LeafRequest};
 
 use crate::LoadError;
 
@@ -43,6 +44,8 @@ pub enum StorageIn {
     },
     /// Write all checkpoints at full speed, because the node is stopping.
     Unthrottle,
+    /// Return the free slots of the page files to the file system.
+    Reclaim,
     /// If this index has two root files, keep the newer one and delete the older one.
     KeepRoot(Index),
     /// Delete all root files of this index.
@@ -64,16 +67,16 @@ pub enum StorageIn {
         part: u64,
     },
     /// Another thread has found these leaves damaged, and waits for their repair.
-    LeavesDamaged(PrefetchSet),
+    LeavesDamaged(Vec<(Arc<Root>, LeafRequest)>),
     /// A peer requests the records of a leaf that is damaged on its disk.
     LeafRequest {
         from: NodeId,
-        offset: u64,
+        id: u64,
         request: Vec<u8>,
     },
     LeafResponse {
         from: NodeId,
-        offset: u64,
+        id: u64,
         bytes: Vec<u8>,
     },
 }
@@ -115,12 +118,12 @@ pub enum StorageOut {
     },
     /// A request to all peers for the records of a damaged leaf.
     LeafRequest {
-        offset: u64,
+        id: u64,
         request: Vec<u8>,
     },
     LeafResponse {
         to: NodeId,
-        offset: u64,
+        id: u64,
         bytes: Vec<u8>,
     },
 }
@@ -155,8 +158,9 @@ pub enum StateRequest {
     /// The cleaner wants to move these leaves. The response is `Pinned`.
     Pin(Vec<IndexedLeaf>),
     /// The checkpoint is durable, so its leaves may be evicted.
-    Commit(Option<Arc<dyn LeafReader>>),
-    /// While memory is low, apply no batch if the dirty leaves have at least this many bytes.
+    Commit(Option<Arc<dyn LeafReader>>, Option<SavedBlocks>),
+    /// While memory is low, apply no batch if the dirty leaves have at least this many bytes. `u64::MAX` means that no
+    /// checkpoint can be expected to free memory.
     DirtyLimit(u64),
     /// The reads of the leaves at `offsets` have ended. `leaves` omits those that are no longer in the checkpoint.
     Install { leaves: LoadedLeaves, offsets: Vec<u64> },
@@ -211,7 +215,7 @@ pub enum StateEvent {
     Cold(ColdLeaves),
     /// The offsets of the leaves that need no further repair.
     Marked(Vec<u64>),
-    Found(u64, FoundLeaves),
+    Found(u64, RepairSource),
 }
 
 /// The measurements from which the storage stage decides when a checkpoint is due.

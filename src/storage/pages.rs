@@ -33,6 +33,7 @@ const RARE_BYTES_PER_SEC: u64 = 128 << 20;
 #[derive(Clone, Copy, Debug)]
 pub enum Step {
     Create(File),
+    Discard,
     /// Writes an extent for the attempt with this id, or reads it back.
     Extent(u32, Extent),
     Root(Index, roots::Step),
@@ -56,7 +57,10 @@ pub enum Outcome {
 pub struct PageWriter {
     extent_bytes: u64,
     page_files: BTreeSet<File>,
-    is_creating_file: bool,
+    /// Whether a page file is being created, or a range is being discarded. Extents wait meanwhile.
+    is_changing_file: bool,
+    /// Set while free slots are discarded. This many of them are kept.
+    spare_slot_count: Option<usize>,
     slots: Slots,
     pub root_files: RootFiles,
     attempt: Option<Attempt>,
@@ -116,7 +120,8 @@ impl PageWriter {
         PageWriter {
             extent_bytes,
             page_files: files.files.iter().map(|file| File::Pages(file.0)).collect(),
-            is_creating_file: false,
+            is_changing_file: false,
+            spare_slot_count: None,
             root_files: RootFiles::new(cluster, &files.root_files),
             slots: Slots::new(extent_bytes, files),
             attempt: None,
@@ -222,19 +227,44 @@ impl PageWriter {
         }
     }
 
+    /// The checkpoints that can be read, oldest first.
+    pub fn roots(&self) -> impl Iterator<Item = Arc<Root>> {
+        self.slots.live_roots()
+    }
+
+    /// Starts returning the free slots to the file system, except for `spare_bytes`.
+    pub fn reclaim(&mut self, spare_bytes: u64) {
+        self.spare_slot_count = Some((spare_bytes / self.extent_bytes) as usize);
+        self.slots.refresh(self.attempt.as_ref().map_or(&[], |attempt| &attempt.extents));
+    }
+
+    fn discard_next(&mut self, disk: &mut DiskQueue) {
+        let Some(spare_count) = self.spare_slot_count.filter(|_| !self.is_changing_file) else { return };
+        let Some(slots) = self.slots.next_hole(spare_count) else {
+            self.spare_slot_count = None;
+            return;
+        };
+        let ((file, offset), len) = (locate(slots.start, self.extent_bytes), slots.len() as u64 * self.extent_bytes);
+        self.is_changing_file = true;
+        disk.push(Op::Write(Step::Discard), file, Request::Discard { offset, len });
+    }
+
     /// Starts the writes that are due. Returns the next deadline.
     pub fn poll(&mut self, now: Nanos, disk: &mut DiskQueue) -> Nanos {
         self.write_root();
         self.root_files.submit(disk);
-        let Some(attempt) = &mut self.attempt else { return Nanos::MAX };
-        while self.slots.busy.len() < EXTENTS_IN_FLIGHT_MAX && !attempt.queue.is_empty() && !self.is_creating_file {
+        let Some(attempt) = &mut self.attempt else {
+            self.discard_next(disk);
+            return Nanos::MAX;
+        };
+        while self.slots.busy.len() < EXTENTS_IN_FLIGHT_MAX && !attempt.queue.is_empty() && !self.is_changing_file {
             let due_at = attempt.next_write_at(self.extent_bytes);
             if due_at > now && !self.is_stopping {
                 return due_at;
             }
             let (file, offset) = locate(self.slots.next_free(), self.extent_bytes);
             if !self.page_files.contains(&file) {
-                self.is_creating_file = true;
+                self.is_changing_file = true;
                 disk.push(Op::Write(Step::Create(file)), file, Request::Create);
                 break;
             }
@@ -267,15 +297,22 @@ impl PageWriter {
 
     /// Handles a completed operation. A failure, for example on a full disk, fails only the checkpoint and not the log.
     pub fn on_disk(&mut self, step: Step, result: OpResult, disk: &mut DiskQueue) {
-        if result.as_ref().is_err_and(|fault| fault.is_out_of_space()) {
+        if result.as_ref().is_err_and(|fault| fault.is_out_of_space()) && !matches!(step, Step::Discard) {
             self.set_disk_full(true);
         }
         match step {
             Step::Create(file) => {
-                self.is_creating_file = false;
+                self.is_changing_file = false;
                 match result {
                     Ok(_) => _ = self.page_files.insert(file),
                     Err(fault) => self.fail(&fault),
+                }
+            }
+            Step::Discard => {
+                self.is_changing_file = false;
+                if let Err(fault) = result {
+                    tracing::warn!("{fault}; later checkpoints will use this space");
+                    self.spare_slot_count = None;
                 }
             }
             Step::Extent(attempt_id, extent) => self.on_extent(attempt_id, extent, result, disk),

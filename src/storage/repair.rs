@@ -1,20 +1,26 @@
-//! Repairs the leaves of damaged extents. An intact copy comes from memory, from another read of the disk, or from a peer.
+//! Replaces the damaged extents of the newest checkpoint. Their leaves are brought into memory, and the next checkpoint writes
+//! them elsewhere. `fetcher` finds intact copies for all readers, and `server` supplies such copies.
 
+mod fetcher;
+mod scan;
 mod server;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use quorate_base::{Nanos, NodeId};
+pub use fetcher::Fetcher;
+use quorate_base::Nanos;
 use quorate_journal::pages::Root;
 use quorate_state::checkpoint::IndexedLeaf;
 pub use server::RepairServer;
 
 use crate::checkpointer::Checkpointer;
-use crate::message::{StateRequest, StorageOut};
+use crate::message::StateRequest;
 use crate::pager::Pager;
+use crate::reads::DamagedRange;
 use crate::stage::Context;
 
-/// The interval between repeated requests to peers for the same leaf.
+/// The shortest interval between repeated requests to peers for the same leaf.
 const RETRY_INTERVAL: Nanos = Nanos(100_000_000);
 /// The maximum number of unanswered requests to the peers. Leaves that block a command or query are exempt.
 const PENDING_REQUESTS_MAX: usize = 32;
@@ -22,8 +28,8 @@ const PENDING_REQUESTS_MAX: usize = 32;
 const SUSPECTS_MAX: usize = 4096;
 /// The maximum number of damaged leaves whose locations appear in the node's status.
 const REPORTED_LOCATIONS_MAX: usize = 8;
-/// The maximum bytes of repaired leaves that are kept for read views, not counting the newest leaf.
-const REPAIRED_BYTES_MAX: usize = 4 << 20;
+/// The longest pause after a failed repair.
+const BACKOFF_MAX: Nanos = Nanos(60_000_000_000);
 
 #[derive(Default)]
 pub struct LeafRepairer {
@@ -35,15 +41,19 @@ pub struct LeafRepairer {
     loaded_offsets: BTreeSet<u64>,
     /// Leaves that cannot be read from disk, keyed by offset.
     corrupt_leaves: BTreeMap<u64, CorruptLeaf>,
+    /// The offset of the leaf of each repair in flight, keyed by the read id.
+    in_flight: BTreeMap<u64, u64>,
     /// When to check the leaves in `suspects` again.
     next_check_at: Nanos,
     next_timeout_check_at: Nanos,
 }
 
 struct CorruptLeaf {
-    found_at: Nanos,
-    /// When the leaf was last requested from the peers, if ever.
-    requested_at: Option<Nanos>,
+    /// When the damage was found, or when a client began to wait for the leaf.
+    since: Nanos,
+    is_urgent: bool,
+    /// When to start the next repair. `Nanos::MAX` while one is in flight.
+    retry_at: Nanos,
 }
 
 impl LeafRepairer {
@@ -72,7 +82,11 @@ impl LeafRepairer {
             if !self.suspects.contains_key(&leaf.offset()) {
                 checkpointer.index.on_damaged_leaf(leaf.leaf_ref.location);
             }
-            self.corrupt_leaves.entry(leaf.offset()).or_insert(CorruptLeaf { found_at: cx.now, requested_at: None });
+            self.corrupt_leaves.entry(leaf.offset()).or_insert(CorruptLeaf {
+                since: cx.now,
+                is_urgent: false,
+                retry_at: cx.now,
+            });
             checkpointer.wake();
         }
         let index = &mut checkpointer.index;
@@ -102,7 +116,7 @@ impl LeafRepairer {
         Vec::from_iter(self.corrupt_leaves.extract_if(.., is_resolved))
             .into_iter()
             .for_each(|(offset, _)| pager.complete(offset));
-        self.request_from_peers(cx, pager);
+        checkpointer.root.iter().for_each(|root| self.start_repairs(cx, root, pager));
         if !is_searching {
             checkpointer.request_repair();
         }
@@ -117,52 +131,43 @@ impl LeafRepairer {
         unread_suspects.for_each(|suspect| pager.request(&[suspect.leaf_request()], &[]));
     }
 
-    fn request_from_peers(&mut self, cx: &mut Context, pager: &Pager) {
+    fn start_repairs(&mut self, cx: &mut Context, root: &Arc<Root>, pager: &Pager) {
         let now = cx.now;
-        let is_pending =
-            |corrupt: &CorruptLeaf| corrupt.requested_at.is_some_and(|time| now < time.plus(RETRY_INTERVAL));
-        let mut pending_count = self.corrupt_leaves.values().filter(|corrupt| is_pending(corrupt)).count();
-        // The leaves that have waited longest for a request go first, so that leaves which no peer has cannot block the others.
-        let mut due_leaves = Vec::from_iter(self.corrupt_leaves.iter_mut().filter(|(_, corrupt)| !is_pending(corrupt)));
-        due_leaves.sort_by_key(|(offset, corrupt)| (!pager.is_urgent(**offset), corrupt.requested_at));
+        for (_, corrupt) in
+            self.corrupt_leaves.iter_mut().filter(|(offset, leaf)| !leaf.is_urgent && pager.is_urgent(**offset))
+        {
+            *corrupt = CorruptLeaf { since: now, is_urgent: true, retry_at: now };
+        }
+        // The leaves that have waited longest go first, so that leaves which no peer has cannot block the others.
+        let mut due_leaves =
+            Vec::from_iter(self.corrupt_leaves.iter_mut().filter(|(_, corrupt)| corrupt.retry_at <= now));
+        due_leaves.sort_by_key(|(_, corrupt)| (!corrupt.is_urgent, corrupt.retry_at));
         for (&offset, corrupt) in due_leaves {
-            let is_urgent = pager.is_urgent(offset);
-            if !is_urgent && pending_count >= PENDING_REQUESTS_MAX {
+            if !corrupt.is_urgent && self.in_flight.len() >= PENDING_REQUESTS_MAX {
                 break;
             }
-            let Some(suspect) = self.suspects.get(&offset) else { continue };
-            if corrupt.requested_at.replace(now).is_none() {
-                let key = suspect.first_key().escape_ascii().take(200).map(char::from).collect::<String>();
-                tracing::error!(
-                    key,
-                    "the page that begins with this key is damaged; requesting it from the peers. Check the disk"
-                );
-            }
-            pending_count += 1;
-            cx.send_to_order(StorageOut::LeafRequest { offset, request: suspect.repair_request() });
+            let Some(leaf) = self.suspects.get(&offset).cloned() else { continue };
+            let bytes = vec![0; leaf.leaf_request().leaf_ref.location.len as usize];
+            self.in_flight
+                .insert(cx.reads.repair(DamagedRange { root: root.clone(), offset, bytes, leaf: Some(leaf) }), offset);
+            corrupt.retry_at = Nanos::MAX;
         }
         let mut urgent_leaves = self.corrupt_leaves.iter().filter(|(offset, _)| pager.is_urgent(**offset)).peekable();
         if urgent_leaves.peek().is_some() && self.next_timeout_check_at <= now {
             self.next_timeout_check_at = now.plus(RETRY_INTERVAL);
             let timeout = cx.config.limits.repair_timeout;
-            let overdue_leaves = urgent_leaves.filter(|(_, corrupt)| now > corrupt.found_at.plus(timeout));
+            let overdue_leaves = urgent_leaves.filter(|(_, corrupt)| now > corrupt.since.plus(timeout));
             overdue_leaves.for_each(|(offset, _)| cx.send_to_apply(StateRequest::RepairOverdue(*offset)));
         }
     }
 
-    pub fn on_response(&mut self, cx: &mut Context, pager: &mut Pager, from: NodeId, offset: u64, bytes: Vec<u8>) {
-        let Some(leaf) = self.suspects.get(&offset).map(IndexedLeaf::leaf_request) else { return };
-        if !self.corrupt_leaves.contains_key(&offset) || !pager.loader.repair(leaf, &bytes) {
-            return;
+    pub fn on_read(&mut self, now: Nanos, pager: &mut Pager, read_id: u64, bytes: &[u8]) {
+        let Some(offset) = self.in_flight.remove(&read_id) else { return };
+        let Some(corrupt) = self.corrupt_leaves.get_mut(&offset) else { return };
+        corrupt.retry_at = now.plus(Nanos(now.since(corrupt.since).0 / 2).clamp(RETRY_INTERVAL, BACKOFF_MAX));
+        if self.suspects.get(&offset).is_some_and(|leaf| pager.loader.repair(leaf.leaf_request(), bytes)) {
+            self.corrupt_leaves.remove(&offset);
+            pager.complete(offset);
         }
-        self.corrupt_leaves.remove(&offset);
-        pager.complete(offset);
-        tracing::info!(%from, "a damaged page was repaired with the records of a peer");
-        cx.config.volume.checkpoints.repaired_leaves.add(1);
-        let repaired = &mut cx.config.volume.damage().repaired;
-        while repaired.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > REPAIRED_BYTES_MAX {
-            repaired.pop_back();
-        }
-        repaired.push_front((leaf, bytes));
     }
 }

@@ -83,14 +83,18 @@ impl Scrubber {
         })
     }
 
-    pub fn on_read(&mut self, cx: &Context, checkpointer: &mut Checkpointer, extent: Extent, result: OpResult) {
+    pub fn on_read(&mut self, cx: &mut Context, checkpointer: &mut Checkpointer, extent: Extent, result: OpResult) {
         self.is_reading = false;
         cx.config.volume.checkpoints.scrubbed_bytes.add(cx.config.extent_bytes);
         let is_intact = matches!(result, Ok(Some(block)) if checksum::hash64(&block) == extent.checksum);
         // An extent that the newest checkpoint no longer uses may have been overwritten during the read.
-        if !is_intact && checkpointer.on_damaged(extent) {
+        if !is_intact
+            && checkpointer.on_damaged(extent)
+            && let Some(suppressed) = cx.throttle("damaged extent")
+        {
             let (file, offset) = locate(extent.slot, cx.config.extent_bytes);
             tracing::error!(
+                suppressed,
                 "{file} is damaged at offset {offset}; the next checkpoint writes that data again. Check the disk"
             );
         }

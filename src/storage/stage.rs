@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use quorate_base::channel::{self, Rx, Tx};
 use quorate_base::ports::{Disk, DiskEvent, Turn};
 use quorate_base::{ClusterId, Nanos};
+use quorate_observe::Throttle;
 use quorate_state::checkpoint::ColdLeaves;
 
 use crate::CheckpointConfig;
@@ -15,7 +16,7 @@ use crate::message::{StateEvent, StateRequest, StorageIn, StorageOut};
 use crate::pager::Pager;
 use crate::pages::PageWriter;
 use crate::reads::PageReads;
-use crate::repair::{LeafRepairer, RepairServer};
+use crate::repair::{Fetcher, LeafRepairer, RepairServer};
 use crate::scrubber::Scrubber;
 use crate::snapshot_files::PageFiles;
 use crate::transfers::{Receiver, Senders};
@@ -34,9 +35,15 @@ pub(crate) struct Context {
     pub reads: PageReads,
     pub pages: PageWriter,
     channels: StorageChannels,
+    log_throttle: Throttle<()>,
 }
 
 impl Context {
+    /// If a log line of this kind may be written now, returns the number of such lines that were suppressed.
+    pub fn throttle(&mut self, kind: &'static str) -> Option<u64> {
+        self.log_throttle.record(self.now, kind, ())
+    }
+
     pub fn send_to_order(&mut self, message: StorageOut) {
         self.channels.order.0.send_or_queue(message);
     }
@@ -62,6 +69,7 @@ pub struct Storage {
     cold_leaves: Option<ColdLeaves>,
     scrubber: Scrubber,
     repairer: LeafRepairer,
+    fetcher: Fetcher,
     repair_server: RepairServer,
     senders: Senders,
     receiver: Receiver,
@@ -88,10 +96,18 @@ impl Storage {
             cold_leaves: None,
             scrubber: Scrubber::new(config.limits.scrub_period, seed),
             repairer: LeafRepairer::default(),
+            fetcher: Fetcher::default(),
             repair_server: RepairServer::default(),
             senders: Senders::default(),
             receiver: Receiver::default(),
-            cx: Context { now: Nanos(0), config, reads: PageReads::default(), pages, channels },
+            cx: Context {
+                now: Nanos(0),
+                config,
+                reads: PageReads::default(),
+                pages,
+                channels,
+                log_throttle: Throttle::default(),
+            },
         }
     }
 
@@ -157,6 +173,7 @@ impl Storage {
             StorageIn::CheckpointConfirmed { is_sole_voter } => self.checkpointer.on_confirmed(is_sole_voter),
             StorageIn::CheckpointDue { attempt_id, bytes } => cx.pages.set_due_bytes(attempt_id, bytes),
             StorageIn::Unthrottle => cx.pages.is_stopping = true,
+            StorageIn::Reclaim => cx.pages.reclaim(cx.config.limits.spare_page_bytes),
             StorageIn::KeepRoot(index) => cx.pages.root_files.keep(index),
             StorageIn::RemoveRoot(index) => cx.pages.remove_root(index),
             StorageIn::ReceiveDelta { attempt_id, base } => self.receiver.restart(cx, attempt_id, base),
@@ -168,10 +185,13 @@ impl Storage {
                 }
             }
             StorageIn::SendDeltaPart { to, root, since, part } => self.senders.on_request(cx, to, root, since, part),
-            StorageIn::LeavesDamaged(leaves) => self.pager.request(&leaves, &leaves),
-            StorageIn::LeafRequest { from, offset, request } => self.repair_server.on_request(from, offset, &request),
-            StorageIn::LeafResponse { from, offset, bytes } => {
-                self.repairer.on_response(cx, &mut self.pager, from, offset, bytes)
+            StorageIn::LeavesDamaged(leaves) => {
+                leaves.into_iter().for_each(|(root, leaf)| self.fetcher.on_reported(cx, root, leaf))
+            }
+            StorageIn::LeafRequest { from, id, request } => self.repair_server.on_request(Some(from), id, &request),
+            StorageIn::LeafResponse { from, id, bytes } => {
+                cx.config.volume.checkpoints.repair_bytes.add(bytes.len() as u64);
+                self.fetcher.on_response(cx, Some(from), id, bytes)
             }
         }
     }
@@ -180,6 +200,7 @@ impl Storage {
         let can_checkpoint = self.can_checkpoint();
         let (cx, checkpointer) = (&mut self.cx, &mut self.checkpointer);
         match event {
+            StateEvent::Found(id, found) => self.repair_server.on_found(id, found, checkpointer),
             StateEvent::Replaced => self.pending_replacements -= 1,
             _ if self.pending_replacements > 0 => {}
             StateEvent::Paused { has_state } => {
@@ -205,7 +226,6 @@ impl Storage {
             StateEvent::Want { leaves, urgent } => self.pager.request(&leaves, &urgent),
             StateEvent::Cold(cold) => self.cold_leaves = Some(cold),
             StateEvent::Marked(offsets) => self.repairer.on_marked(&offsets, &mut self.pager),
-            StateEvent::Found(id, found) => self.repair_server.on_found(id, found, checkpointer),
         }
     }
 
@@ -214,7 +234,14 @@ impl Storage {
         let (cx, Some((op, result))) = (&mut self.cx, self.disk.complete(event)) else { return };
         match op {
             Op::Write(step) => cx.pages.on_disk(step, result, &mut self.disk),
-            Op::Read(id, part) => cx.reads.on_part_read(id, part, result),
+            Op::Read(id, part) => {
+                if let Err(fault) = &result
+                    && let Some(suppressed) = cx.throttle("read error")
+                {
+                    tracing::warn!(suppressed, "{fault}");
+                }
+                cx.reads.on_part_read(id, part, result)
+            }
             Op::Scrub(extent) => self.scrubber.on_read(cx, &mut self.checkpointer, extent, result),
         }
     }
@@ -228,10 +255,13 @@ impl Storage {
     fn poll_components(&mut self) -> Nanos {
         while let Some((id, bytes)) = self.cx.reads.pop_completed() {
             if !self.pager.on_read(&self.cx, id, &bytes) {
-                self.load.iter_mut().for_each(|load| load.on_read(id, &bytes));
+                self.load.iter_mut().for_each(|load| load.on_read(&mut self.cx, id, &bytes));
                 self.senders.on_read(&mut self.cx, id, &bytes);
                 self.receiver.on_read(&mut self.cx, id, &bytes);
-                self.repair_server.on_read(id, &bytes);
+                self.checkpointer.on_read(&mut self.cx, id, &bytes);
+                self.repairer.on_read(self.cx.now, &mut self.pager, id, &bytes);
+                self.fetcher.on_read(&mut self.cx, id, &bytes);
+                self.repair_server.on_read(&mut self.cx, id, &bytes);
             }
         }
         let offsets = std::mem::take(&mut self.pager.completed_offsets);
@@ -242,12 +272,19 @@ impl Storage {
         }
         let mut deadline = self.poll_load();
         let (cx, checkpointer) = (&mut self.cx, &mut self.checkpointer);
-        deadline = deadline.min(self.senders.poll(cx, checkpointer));
+        deadline = deadline.min(self.senders.poll(cx));
+        // Damage that a load finds concerns the checkpoint that is being loaded.
+        while self.load.is_none()
+            && let Some(extent) = cx.reads.damaged_extents.pop_first()
+        {
+            checkpointer.on_damaged(extent);
+        }
         // A received checkpoint builds on the local one, so it waits until the apply stage has installed that.
         if self.load.is_none() && self.pending_replacements == 0 {
             deadline = deadline.min(self.receiver.poll(cx, checkpointer));
         }
         deadline = deadline.min(self.repairer.poll(cx, checkpointer, &mut self.pager));
+        deadline = deadline.min(self.fetcher.poll(cx, &mut self.repair_server, self.load.is_some()));
         deadline = deadline.min(self.repair_server.poll(cx, checkpointer));
         deadline = deadline.min(self.poll_checkpoint());
 
@@ -260,7 +297,7 @@ impl Storage {
         deadline = deadline.min(cx.pages.poll(cx.now, &mut self.disk));
         cx.pages.outbox.drain(..).for_each(|message| cx.channels.order.0.send_or_queue(message));
         deadline = deadline.min(self.scrubber.poll(cx.now, checkpointer, &mut self.disk));
-        if cx.reads.has_completed() { cx.now } else { deadline }
+        if cx.reads.has_work() { cx.now } else { deadline }
     }
 
     fn poll_checkpoint(&mut self) -> Nanos {
@@ -308,7 +345,6 @@ impl Storage {
         }
         self.cold_leaves = None;
         self.repairer = LeafRepairer::default();
-        self.repair_server = RepairServer::default();
         self.pending_replacements += 1;
         cx.send_to_apply(StateRequest::Replace(state));
     }

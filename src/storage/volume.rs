@@ -2,11 +2,17 @@
 //! storage stage reports on checkpoints.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::Poll;
 
+use quorate_journal::pages::Root;
 use quorate_observe::{Buckets, Counter, counters};
 use quorate_state::table::LeafRequest;
+
+/// The maximum bytes of repaired leaves that are kept for other readers, not counting the newest leaf.
+const REPAIRED_BYTES_MAX: usize = 8 << 20;
+const REPAIRED_LEAVES_MAX: usize = 1024;
 
 counters! {
     /// The progress of checkpoints. Each counter is updated by either the storage stage or the apply stage.
@@ -33,6 +39,8 @@ counters! {
         damaged_leaves: Gauge,
         /// Damaged leaves that were repaired with a peer's records.
         repaired_leaves: Total,
+        /// Bytes that peers have sent for repairs.
+        repair_bytes: Total,
         /// Bytes that the background check of the page files has read.
         scrubbed_bytes: Total,
         /// Bytes of state that were sent to members that had fallen behind.
@@ -47,6 +55,8 @@ counters! {
         memory_used_bytes: Gauge,
         /// Leaves that are on disk only.
         disk_only_leaves: Gauge,
+        /// Bytes of history that are on disk only.
+        disk_only_history_bytes: Gauge,
         /// Leaves that were read from disk asynchronously, before their use.
         leaf_reads: Total,
         /// Leaves that were dropped from memory.
@@ -69,6 +79,11 @@ pub struct VolumeStats {
     pub sole_voter_state_limit: Counter,
     /// 1 if this node is the only member and uses checkpoints, otherwise 0.
     pub is_sole_voter: Counter,
+    /// The number of other members.
+    pub peer_count: Counter,
+    pub connected_peer_count: Counter,
+    /// 1 while the apply stage waits, because memory is used up and no checkpoint can free any.
+    pub is_out_of_memory: Counter,
     pub checkpoints: CheckpointCounters,
     pub checkpoint_times: Arc<Buckets>,
     /// The bytes of all batches that this process has applied.
@@ -88,11 +103,34 @@ pub struct VolumeStats {
 pub struct DamagedLeaves {
     /// The locations of the first few leaves that await repair.
     pub locations: Vec<String>,
-    /// Leaves that blocking reads have found damaged.
-    pub reported: Vec<LeafRequest>,
-    /// The leaves that peers supplied most recently. Read views need these copies, because they still refer to the damaged
-    /// locations.
-    pub repaired: VecDeque<(LeafRequest, Vec<u8>)>,
+    /// Leaves that blocking reads have found damaged, each with its checkpoint.
+    pub reported: Vec<(Arc<Root>, LeafRequest)>,
+    /// The reported leaves whose repair has not ended.
+    pending: Vec<LeafRequest>,
+    /// The reported leaves for which no copy was found.
+    pub(crate) failed: Vec<LeafRequest>,
+    /// The most recently repaired leaves. Read views need these copies, because they still refer to the damaged locations.
+    repaired: VecDeque<(LeafRequest, Vec<u8>)>,
+}
+
+impl DamagedLeaves {
+    pub(crate) fn find_repaired(&self, leaf: LeafRequest) -> Option<Vec<u8>> {
+        self.repaired.iter().find(|(other, _)| *other == leaf).map(|(_, bytes)| bytes.clone())
+    }
+
+    pub(crate) fn add_repaired(&mut self, leaf: LeafRequest, bytes: Vec<u8>) {
+        self.repaired.truncate(REPAIRED_LEAVES_MAX);
+        while self.repaired.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > REPAIRED_BYTES_MAX {
+            self.repaired.pop_back();
+        }
+        self.repaired.push_front((leaf, bytes));
+        self.failed.retain(|other| *other != leaf);
+    }
+
+    pub(crate) fn end_report(&mut self, leaf: LeafRequest, is_repaired: bool) {
+        self.pending.retain(|other| *other != leaf);
+        self.failed.extend((!is_repaired).then_some(leaf));
+    }
 }
 
 impl VolumeStats {
@@ -106,6 +144,21 @@ impl VolumeStats {
     /// The size in bytes that the state may grow to.
     pub fn state_max(&self) -> u64 {
         self.state_limit.read().max(self.sole_voter_state_limit.read() * self.is_sole_voter.read())
+    }
+
+    /// See `LeafReader::repair`.
+    pub(crate) fn poll_repair(&self, root: &Arc<Root>, leaf: LeafRequest) -> Poll<Option<Vec<u8>>> {
+        let mut damage = self.damage();
+        let bytes = damage.find_repaired(leaf);
+        if bytes.is_some() || damage.failed.extract_if(.., |other| *other == leaf).count() > 0 {
+            return Poll::Ready(bytes);
+        }
+        if !damage.pending.contains(&leaf) {
+            damage.pending.push(leaf);
+            damage.reported.push((root.clone(), leaf));
+            self.has_damage_reports.store(true, Ordering::Release);
+        }
+        Poll::Pending
     }
 
     pub fn damage(&self) -> MutexGuard<'_, DamagedLeaves> {

@@ -27,12 +27,12 @@ fn check_values(client: &mut Client, rewritten_keys: u32) {
     }
 }
 
-fn checkpoint_counter(node: &Node, name: &str) -> u64 {
+pub fn checkpoint_counter(node: &Node, name: &str) -> u64 {
     node.status()["checkpoint"][name].as_u64().unwrap_or_else(|| panic!("no {name} in the status"))
 }
 
 /// Asks `leader` to start a checkpoint, and waits until `node` has completed it.
-fn make_checkpoint(leader: &Node, node: &Node) {
+pub fn make_checkpoint(leader: &Node, node: &Node) {
     let index = leader.admin("POST /snapshot").and_then(|response| response.json()["index"].as_u64());
     wait_until("the checkpoint is complete", || node.status()["snapshot"].as_u64() >= index);
 }

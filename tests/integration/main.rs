@@ -25,6 +25,7 @@ mod peer_auth;
 mod placement;
 mod stalled_watchers;
 mod startup;
+mod storage;
 mod tidy;
 mod tls;
 mod upgrade;

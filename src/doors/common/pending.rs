@@ -190,6 +190,7 @@ pub struct PendingRequests {
     pub authenticated: Vec<ConnId>,
     /// The requested membership changes, each with the tag under which its result is returned.
     pub member_changes: Vec<(u64, MemberChange)>,
+    pub wants_defragment: bool,
     /// The work that sessions have charged through `Cx::spend`.
     pub work_spent: usize,
     /// Outgoing datagrams, grouped by listener.

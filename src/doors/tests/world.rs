@@ -273,6 +273,7 @@ impl World {
                         self.linearizable_reads.push(reads);
                     }
                 }
+                EdgeIn::Defragment => {}
                 EdgeIn::MemberChange { tag, change } => {
                     self.member_changes.push(change);
                     self.send_to_edge(EdgeOut::MemberChangeResult { tag, outcome: self.member_change_outcome });

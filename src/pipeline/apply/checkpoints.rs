@@ -25,7 +25,9 @@ pub(super) struct Checkpoints {
     /// See `StateRequest::DirtyLimit`.
     pub dirty_limit: Option<u64>,
     /// The bytes of batches that were applied since the newest checkpoint began or was loaded.
-    pub log_bytes: u64,
+    log_bytes: u64,
+    /// The end of the history at that time.
+    history_end: u64,
     /// The last measurement of the state.
     pub progress: StateProgress,
     pub is_progress_unsent: bool,
@@ -77,7 +79,9 @@ impl Apply {
         let Checkpoints { log_bytes, progress, .. } = &mut self.checkpoints;
         *log_bytes += batch_bytes;
         config.volume.log_bytes.add(batch_bytes);
+        // A short command can move many values into the history.
         if progress.is_memory_low
+            || config.limits.excess_bytes() > 0
             || *log_bytes - progress.log_bytes >= config.limits.log_allowance_bytes / SAMPLES_PER_ALLOWANCE
         {
             self.measure_state();
@@ -89,10 +93,23 @@ impl Apply {
         self.begin_checkpoint();
     }
 
-    pub(super) fn measure_state(&mut self) {
-        let (dirty, CheckpointConfig { limits, volume, .. }) = (self.machine.dirty_stats(), &self.checkpoint_config);
+    /// Starts counting the changes for the next checkpoint.
+    pub(super) fn restart_measurement(&mut self) {
+        self.checkpoints.log_bytes = 0;
+        self.checkpoints.history_end = self.machine.history().end();
+        self.measure_state();
+    }
+
+    fn measure_state(&mut self) {
+        let (mut dirty, CheckpointConfig { limits, volume, .. }) =
+            (self.machine.dirty_stats(), &self.checkpoint_config);
         volume.checkpoints.changed_leaves.set(dirty.leaves);
         volume.checkpoints.changed_bytes.set(dirty.bytes);
+        // History that should be evicted needs a checkpoint first, as changed leaves do.
+        let history = self.machine.history();
+        if let excess_bytes @ 1.. = limits.excess_history_bytes(history.resident_bytes()) {
+            dirty.bytes += excess_bytes.min(history.bytes_from(self.checkpoints.history_end));
+        }
         self.checkpoints.progress = StateProgress {
             log_bytes: self.checkpoints.log_bytes,
             dirty,
@@ -114,15 +131,24 @@ impl Apply {
             let start = self.checkpoints.saved_tables.begin_checkpoint(&mut *self.machine);
             self.send_to_storage(StateEvent::CheckpointBegun(self.last_applied, Box::new(start)));
             self.checkpoints.begin_after = None;
-            self.checkpoints.log_bytes = 0;
-            self.measure_state();
+            self.restart_measurement();
         }
+    }
+
+    /// Whether the budget is used up, and no checkpoint can free memory, for example because the disk is full.
+    fn is_out_of_memory(&self) -> bool {
+        let limits = &self.checkpoint_config.limits;
+        // Simulations set the budget to 0 in order to evict all leaves.
+        self.checkpoints.dirty_limit == Some(u64::MAX)
+            && limits.memory_budget > 0
+            && limits.excess_bytes() > limits.memory_budget / 16
     }
 
     /// Whether the next batch must wait for the storage stage.
     pub(super) fn is_write_stalled(&self) -> bool {
         let Checkpoints { progress, dirty_limit, begin_after, awaits_continue, .. } = &self.checkpoints;
         let is_over_limit = progress.is_memory_low && dirty_limit.is_some_and(|limit| progress.dirty.bytes >= limit);
+        let is_over_limit = is_over_limit || self.is_out_of_memory();
         // A checkpoint that cannot begin yet needs the next batch.
         *awaits_continue || is_over_limit && begin_after.is_none() && self.is_between_batches()
     }
@@ -130,6 +156,7 @@ impl Apply {
     /// Sends the newest measurement and the next changed leaves to the storage stage. Returns true if more leaves can follow now.
     pub(super) fn poll_checkpoints(&mut self) -> bool {
         self.begin_checkpoint();
+        self.checkpoint_config.volume.is_out_of_memory.set(self.is_out_of_memory().into());
         if self.checkpoints.progress.has_replayed != self.has_replayed() {
             self.measure_state();
         }

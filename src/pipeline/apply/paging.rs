@@ -232,7 +232,7 @@ impl Apply {
         if self.paging.is_active {
             self.machine.unshared_mut().clear_read_cache();
         }
-        let has_more_work = self.prefetch_next_batch() | self.find_cold_leaves();
+        let has_more_work = self.prefetch_next_batch() | self.evict_history() | self.find_cold_leaves();
         let LeafRequests { unsent, unsent_urgent, .. } = &mut self.paging.requests;
         if !unsent.is_empty() || !unsent_urgent.is_empty() {
             let (leaves, urgent) = (std::mem::take(unsent), std::mem::take(unsent_urgent));
@@ -246,6 +246,7 @@ impl Apply {
         let (volume, evicted_count) = (&self.checkpoint_config.volume, self.machine.evicted_count());
         self.paging.is_active = evicted_count > 0 || self.checkpoints.progress.is_memory_low;
         volume.checkpoints.disk_only_leaves.set(evicted_count);
+        volume.checkpoints.disk_only_history_bytes.set(self.machine.history().evicted_bytes());
         volume.checkpoints.memory_used_bytes.set((self.checkpoint_config.limits.memory_used)());
         volume.checkpoints.blocking_reads.set(volume.blocking_reads.load(Ordering::Relaxed));
     }
@@ -270,6 +271,12 @@ impl Apply {
         requests.prefetch(prefetch);
         *prefetched_index = batch.index();
         true
+    }
+
+    /// Evicts the oldest block of the history if necessary. Returns true if it did.
+    fn evict_history(&mut self) -> bool {
+        let (limits, history) = (&self.checkpoint_config.limits, self.machine.unshared_mut().history_mut());
+        limits.excess_bytes() > 0 && limits.excess_history_bytes(history.resident_bytes()) > 0 && history.evict()
     }
 
     /// If memory use exceeds the budget, sends candidates for eviction to the storage stage, which knows their places on disk.

@@ -46,7 +46,8 @@ impl Apply {
                 let found = saved_tables.pin(&mut *self.machine, &leaves);
                 self.send_to_storage(StateEvent::Pinned(found));
             }
-            StateRequest::Commit(reader) => {
+            StateRequest::Commit(reader, blocks) => {
+                blocks.into_iter().for_each(|blocks| self.machine.history_mut().attach(blocks));
                 saved_tables.commit(&mut *self.machine, reader);
                 self.paging.resume_eviction();
             }
@@ -93,8 +94,7 @@ impl Apply {
         self.checkpoints.saved_tables = saved_tables;
         self.checkpoints.begin_after = None;
         self.checkpoints.awaits_continue = false;
-        self.checkpoints.log_bytes = 0;
-        self.measure_state();
+        self.restart_measurement();
         self.restart_paging();
     }
 

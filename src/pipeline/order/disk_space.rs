@@ -109,11 +109,17 @@ impl Order {
         }
     }
 
-    /// Transfers leadership if this leader cannot accept writes because its log stays full. That happens when a snapshot runs out
+    /// Transfers leadership if this leader cannot accept writes because its log or its memory stays full. That happens when a snapshot runs out
     /// of space or frees too little. Does nothing if no other node has space, because the change would only disconnect clients.
     pub(super) fn transfer_if_full(&mut self, now: Nanos) {
         self.disk_space.postpone_transfer(now);
-        if self.disk_space.is_log_full
+        let is_out_of_memory = self.disk_space.volume.is_out_of_memory.read() > 0;
+        if is_out_of_memory {
+            tracing::error!(
+                "the memory budget is used up, so this node applies no writes until a checkpoint succeeds; free disk space"
+            );
+        }
+        if (self.disk_space.is_log_full || is_out_of_memory)
             && self.replica.is_leader()
             && let Some(transferee) = self.replica.transferee_with_capacity(self.disk_space.state_size)
         {

@@ -155,6 +155,7 @@ impl Order {
         self.replica.set_capacity(self.disk_space.capacity());
         if now >= self.next_check_at {
             self.next_check_at = now.plus(Nanos::from_millis(10));
+            self.publish_peer_counts();
             if self.replica.is_leader() {
                 self.check_capacity(now);
                 if self.disk_space.is_transfer_due(now) && !self.snapshots.is_requested {
@@ -164,6 +165,7 @@ impl Order {
         }
         self.warn_of_slow_disk(now);
         self.forward_damage_reports();
+        self.reclaim_space(now);
         self.raise_level(now);
         if self.snapshots.is_due(&self.limits)
             && let Some(newer_than) = self.snapshots.request_checkpoint_once()
@@ -175,7 +177,7 @@ impl Order {
         // When the log is full, retain nothing for lagging members. They must fetch a snapshot instead.
         let OrderLimits { retained_batches, retained_bytes, .. } = self.limits;
         let retained_bytes = retained_bytes.min(RETAINED_BYTES_MAX);
-        let retained_batches = if self.disk_space.is_log_full {
+        let retained_batches = if self.disk_space.is_log_full || self.reclaimer.is_active {
             0
         } else {
             self.replica.log().tail_len_within(retained_batches, retained_bytes)

@@ -83,11 +83,13 @@ impl SnapshotTracker {
         (!std::mem::replace(&mut self.is_checkpoint_requested, true)).then_some(last_started_index.max(self.newest()))
     }
 
-    /// Whether the log has grown enough since the last snapshot, so that another snapshot adds at most a fifth to the disk
+    /// Whether the log has grown enough since the last snapshot, so that another snapshot adds at most a third to the disk
     /// writes.
     pub fn is_due(&self, limits: &OrderLimits) -> bool {
         let last_size = self.roots.last_key_value().map_or(0, |(_, root)| root.total_bytes());
-        let threshold = limits.snapshot_bytes.max(LOG_TO_SNAPSHOT_RATIO * last_size).min(limits.snapshot_bytes_max);
+        // The deduction keeps the directory of a small state below 1.5 GB.
+        let scaled_bytes = (LOG_TO_SNAPSHOT_RATIO * last_size).saturating_sub(limits.snapshot_bytes / 4 * 3);
+        let threshold = limits.snapshot_bytes.max(scaled_bytes).min(limits.snapshot_bytes_max);
         self.log_bytes - self.log_positions.back().map_or(0, |&(_, bytes)| bytes) > threshold
     }
 

@@ -71,10 +71,8 @@ impl Order {
                 self.outbox.push((to, Msg::SnapshotPart { epoch, index, offset, bytes }));
             }
             StorageOut::CheckpointUnreadable { index } => self.replica.on_unreadable_snapshot(now, index),
-            StorageOut::LeafRequest { offset, request } => self.broadcast(&Msg::LeafRequest { offset, request }),
-            StorageOut::LeafResponse { to, offset, bytes } => {
-                self.outbox.push((to, Msg::LeafResponse { offset, bytes }))
-            }
+            StorageOut::LeafRequest { id, request } => self.broadcast(&Msg::LeafRequest { id, request }),
+            StorageOut::LeafResponse { to, id, bytes } => self.outbox.push((to, Msg::LeafResponse { id, bytes })),
         }
     }
 
@@ -156,6 +154,13 @@ impl Order {
             let leaves = std::mem::take(&mut volume.damage().reported);
             self.send_to_storage(StorageIn::LeavesDamaged(leaves));
         }
+    }
+
+    /// Tells the storage stage how many members can help with a repair.
+    pub(super) fn publish_peer_counts(&self) {
+        let peers = self.replica.config().members().iter().filter(|member| member.id != self.replica.node_id());
+        self.disk_space.volume.peer_count.set(peers.count() as u64);
+        self.disk_space.volume.connected_peer_count.set(self.replica.peers_up() as u64);
     }
 
     pub(super) fn broadcast(&mut self, msg: &Msg) {

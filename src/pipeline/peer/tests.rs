@@ -494,7 +494,7 @@ fn impostor_connection_does_not_lock_a_member_out() {
 
 #[test]
 fn non_members_have_limited_connections_and_memory() {
-    let large_frame = encode(Msg::LeafResponse { offset: 0, bytes: vec![0; 7 << 20] });
+    let large_frame = encode(Msg::LeafResponse { id: 0, bytes: vec![0; 7 << 20] });
     // The four cases are: idle non-members, incomplete frames, messages that wait for the order stage, and messages that the
     // order stage consumes at once.
     for (count, bytes, is_drained, expected_open) in [

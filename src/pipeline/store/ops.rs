@@ -19,6 +19,7 @@ pub enum Op {
     Superblock,
     Repair(Index),
     CreateSegment,
+    RemoveSegment,
     Fetch(u64),
 }
 
@@ -72,6 +73,10 @@ impl DiskOps {
 
     pub fn create(&mut self, op: Op, file: File, len: u64, disk: &mut impl Disk) {
         disk.create(self.allocate_token(op), file, len);
+    }
+
+    pub fn remove(&mut self, op: Op, file: File, disk: &mut impl Disk) {
+        disk.remove(self.allocate_token(op), file);
     }
 
     fn any(&self, predicate: impl Fn(Op) -> bool) -> bool {

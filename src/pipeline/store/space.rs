@@ -8,7 +8,10 @@ use super::{CREATE_RETRY_INTERVAL, Op, Store};
 
 #[derive(Debug, Default)]
 pub(super) struct SpaceState {
-    is_creating: bool,
+    /// Whether a segment file is being created or removed.
+    is_resizing: bool,
+    /// Whether unused segment files should be removed.
+    pub is_reclaiming: bool,
     /// When to retry, if the last attempt to create a segment failed.
     retry_at: Option<Nanos>,
     has_reported_log_full: bool,
@@ -30,8 +33,8 @@ impl Store {
         let needs_segment = free_segments <= reserved_segments || self.space.retry_at.is_some();
         // Accepted batches must be written, so the file limit does not apply when no segment is free. That can happen when
         // several short epochs each append a batch before any of them completes a snapshot.
-        if needs_segment && !self.space.is_creating && can_retry && (!is_at_limit || free_segments == 0) {
-            self.space.is_creating = true;
+        if needs_segment && !self.space.is_resizing && can_retry && (!is_at_limit || free_segments == 0) {
+            self.space.is_resizing = true;
             self.ops.create(Op::CreateSegment, File::Segment(file_count), params.segment_bytes, disk);
         }
         // If no further segment can be created, reserve the last free segments for the batches that are needed to free space: the
@@ -56,7 +59,7 @@ impl Store {
 
     /// When to retry creating a segment. Returns `Nanos::MAX` if the last attempt succeeded or an attempt is in flight.
     pub(super) fn retry_at(&self) -> Nanos {
-        self.space.retry_at.filter(|_| !self.space.is_creating).unwrap_or(Nanos::MAX)
+        self.space.retry_at.filter(|_| !self.space.is_resizing).unwrap_or(Nanos::MAX)
     }
 
     pub(super) fn on_created(&mut self, now: Nanos, result: Result<(), DiskFault>, disk: &mut impl Disk) {
@@ -68,16 +71,43 @@ impl Store {
                 if self.space.retry_at.is_none() {
                     tracing::warn!("{fault}; the log continues in its existing segments; free some disk space");
                 }
-                self.space.is_creating = false;
+                self.space.is_resizing = false;
                 self.space.retry_at = Some(now.plus(CREATE_RETRY_INTERVAL));
             }
         }
     }
 
-    /// Makes the new segment usable, now that the superblock records it.
-    pub(super) fn on_segment_registered(&mut self) {
+    /// Starts removing the next unused segment file, if that was requested.
+    pub(super) fn reclaim(&mut self, disk: &mut impl Disk) {
+        // A checkpoint's pacer counts on the free segments.
+        let is_busy = self.space.is_resizing || self.pacer.is_some() || !self.superblock.is_idle();
+        if self.space.is_reclaiming && !is_busy {
+            // On a full file system, the log might not get a segment back.
+            self.space.is_reclaiming = !self.is_growth_blocked() && !self.is_closing && self.log.shrink();
+            if self.space.is_reclaiming {
+                self.space.is_resizing = true;
+                self.superblock.set_file_count(self.log.next_file(), &self.log, &mut self.ops, disk);
+            }
+        }
+    }
+
+    pub(super) fn on_removed(&mut self, fault: Option<DiskFault>) {
+        self.space.is_resizing = false;
+        if let Some(fault) = fault {
+            tracing::error!(
+                "{fault}; the log cannot grow while this unused file exists; remove it, or restart the node"
+            );
+            self.space.is_reclaiming = false;
+        }
+    }
+
+    /// Uses the new segment file or removes the old one, now that the superblock has the new count.
+    pub(super) fn on_file_count_saved(&mut self, disk: &mut impl Disk) {
+        if self.log.superblock().file_count == self.log.next_file() {
+            return self.ops.remove(Op::RemoveSegment, File::Segment(self.log.next_file()), disk);
+        }
         self.log.add_file();
-        self.space.is_creating = false;
+        self.space.is_resizing = false;
         self.space.retry_at = None;
     }
 }

@@ -5,6 +5,8 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::ops::Bound;
 
+use quorate_state::table::ScanRange;
+
 use super::ops::Record;
 use super::read_view::ReadView;
 use super::store::{Change, KEYS, LATEST, Revision, Store, Version, split_record};
@@ -129,13 +131,49 @@ impl ReadView {
 }
 
 impl Store {
+    /// Reads what the walk's next step needs from the disk, and may lower `visits` to match. Returns false while some of that data
+    /// is being repaired.
+    fn load_next_step(&self, cursor: &mut HistoryCursor, visits: &mut usize) -> bool {
+        let (keys, history) = (&self.tables[KEYS], &self.history);
+        match cursor.phase {
+            Phase::Begin => true,
+            Phase::ScanKeys(ref from) => {
+                let range = ScanRange { from, end: None, reverse: false };
+                *visits = keys.record_limit(range, *visits).unwrap_or(usize::MAX).min(*visits);
+                keys.cache_range(range, *visits)
+            }
+            Phase::LinkChanges(position) => {
+                *visits = history.evicted_run_len(position).unwrap_or(usize::MAX).min(*visits);
+                history.cache_entry(position)
+            }
+            Phase::EmitBase(position) => {
+                cursor.sort_next_version();
+                cursor.base_versions.get(position).is_none_or(|(_, location)| match *location {
+                    Location::Table { offset, key_len } => keys.cache_key(&cursor.keys[offset..][..key_len.into()]),
+                    Location::History(number) => history.cache_entry(number),
+                })
+            }
+            Phase::EmitChanges(position, _) => {
+                let distance = cursor.next_change_distances.get((position - cursor.first_change) as usize);
+                let load_written_version = |change: Change<'_>| match distance {
+                    _ if change.is_deletion => true,
+                    Some(&distance @ 1..) => history.cache_entry(position + u64::from(distance)),
+                    _ => keys.cache_key(change.key),
+                };
+                history.cache_entry(position.saturating_sub(1))
+                    && history.cache_entry(position)
+                    && self.change(position).is_none_or(load_written_version)
+            }
+        }
+    }
+
     /// Advances the cursor through its phases until `visits` runs out. Returns true when the walk is complete.
     fn walk(&self, cursor: &mut HistoryCursor, visits: &mut usize, mut visitor: impl FnMut(&KeyChange<'_>)) -> bool {
         // A history entry stores only the version that the change replaced. The written version is therefore in the key's next
         // change, or in the table if the key has no later change. The first phases link the changes of each key, so that the last
         // phase finds the written version in one step.
         let initial_budget = *visits;
-        while !self.should_yield(*visits, initial_budget) {
+        while !self.should_yield(*visits, initial_budget) && (!self.is_paged() || self.load_next_step(cursor, visits)) {
             match std::mem::take(&mut cursor.phase) {
                 Phase::Begin => {
                     cursor.first_change = self.first_change_at(self.compact_revision + 1);

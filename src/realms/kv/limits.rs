@@ -24,7 +24,12 @@ impl Store {
     /// See `Table::should_pause`.
     #[inline]
     pub fn should_pause(&self) -> bool {
-        self.tables[KEYS].should_pause()
+        self.tables[KEYS].should_pause() || self.history.should_pause()
+    }
+
+    /// Whether some keys or changes are on disk only.
+    pub fn is_paged(&self) -> bool {
+        self.tables[KEYS].evicted_count() > 0 || self.history.evicted_bytes() > 0
     }
 
     /// Whether a scan must stop for this turn, because it has no visits left or has read too much from the disk (`should_pause`).

@@ -106,7 +106,11 @@ impl<'a> Prefetcher<'a> {
     fn add_compacted_keys(&mut self, change_count: usize) {
         let kv = self.kv;
         if kv.is_freeing_history {
-            let next_changes = kv.store.changes(kv.store.first_unfreed_change).take(self.reserve_records(change_count));
+            let (history, first) = (&kv.store.history, kv.store.first_unfreed_change);
+            // Read at most one evicted block, and none that is known to hold no deletion.
+            let has_deletions = || history.skip_entries(first, 1, |_| true).is_none();
+            let limit = history.evicted_run_len(first).map_or(usize::MAX, |len| if has_deletions() { len } else { 0 });
+            let next_changes = kv.store.changes(first).take(self.reserve_records(change_count.min(limit)));
             next_changes.filter(|(_, change)| change.is_deletion).for_each(|(_, change)| self.add_key(change.key));
         }
     }
@@ -217,7 +221,9 @@ impl Kv {
                 prefetcher.add_lease_keys(lease.to_native(), from, VISITS_PER_TURN)
             }
             // A history query also reads `KEYS`, because the newest version of each key is stored there.
-            Some(ArchivedQuery::HistoryQuery(history)) if history.revision > 0 => {
+            Some(ArchivedQuery::HistoryQuery(history))
+                if history.revision > 0 && self.store.has_resident_changes(history.revision.to_native()) =>
+            {
                 let first_change = self.store.first_change_at(history.revision.to_native())
                     + u64::from(history.sub_revision.to_native());
                 let keys = self.store.changes(first_change).take(VISITS_PER_TURN).map(|(_, change)| change.key);

@@ -237,7 +237,7 @@ impl Kv {
         let mut group: Option<(u64, usize, u32)> = None;
         let mut next_position = (self.store.revision + 1, 0);
         let mut is_partial = false;
-        let first_change = self.store.first_change_at(start_revision);
+        let (first_change, initial_budget) = (self.store.first_change_at(start_revision), *visits);
         for (number, change) in self.store.changes(first_change + u64::from(sub_revision)) {
             let revision = change.revision;
             if revision > self.store.revision {
@@ -247,7 +247,7 @@ impl Kv {
             if is_new_revision {
                 close_group(group.take(), out);
             }
-            if *visits == 0 || out.len() - start >= RESPONSE_BYTES_MAX {
+            if self.store.should_yield(*visits, initial_budget) || out.len() - start >= RESPONSE_BYTES_MAX {
                 // Stop between two revisions, unless the first revision alone is too large for one reply.
                 next_position = match group.take() {
                     Some((current, offset, _)) if current != start_revision => {

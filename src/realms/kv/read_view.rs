@@ -47,7 +47,7 @@ impl ReadView {
 
     /// Runs one step of a long read. The leaves that the step reads from the disk are freed when it ends.
     pub(super) fn with_store<R>(&self, read: impl FnOnce(&Store) -> R) -> R {
-        if self.store.tables[KEYS].evicted_count() > 0 { read(&self.store.view()) } else { read(&self.store) }
+        if self.store.is_paged() { read(&self.store.view()) } else { read(&self.store) }
     }
 
     /// The id and TTL in seconds of every lease, ordered by id.
@@ -96,18 +96,29 @@ impl ReadView {
     pub fn for_each_version(
         &self,
         key: &[u8],
-        before_change: Option<u64>,
+        mut before_change: Option<u64>,
         mut visitor: impl FnMut(u64, u64, Option<Record<'_>>) -> bool,
     ) {
         let Store { revision, compact_revision, .. } = self.store;
-        self.store.for_each_version(key, before_change, |change, version| {
+        let mut visit = |change, version: Version<'_>| {
             if version.mod_revision() > revision {
                 return true; // Skip the version of an unfinished command.
             }
             let should_continue =
                 visitor(change, version.mod_revision(), version.is_live().then(|| version.record(key)));
             should_continue && version.mod_revision() > compact_revision
-        });
+        };
+        let mut has_paused = true;
+        while std::mem::take(&mut has_paused) {
+            self.with_store(|store| {
+                store.for_each_version(key, before_change, |change, version| {
+                    let should_continue = visit(change, version);
+                    before_change = Some(change);
+                    has_paused = should_continue && store.should_pause();
+                    should_continue && !has_paused
+                })
+            });
+        }
     }
 
     /// Decodes the users and roles. Returns `None` if their records are malformed.
@@ -126,7 +137,12 @@ impl ReadView {
         let (reverse, mut total_count, mut from) = (params.flags & flag::DESCEND != 0, 0, None::<Vec<u8>>);
         loop {
             let rest = super::remaining_range(range.0, range.1, reverse, from.as_deref());
-            let (count, next_key) = self.with_store(|store| store.count(rest, reverse, params.revision, visits));
+            let (count, next_key) = self.with_store(|store| {
+                match [rest.0, rest.1].iter().all(|bound| store.tables[KEYS].cache_key(bound)) {
+                    true => store.count(rest, reverse, params.revision, visits),
+                    false => (0, retry_later(rest, reverse, visits)),
+                }
+            });
             total_count += count;
             from = next_key;
             if from.is_none() || *visits == 0 {
@@ -158,11 +174,19 @@ impl ReadView {
                 reserved_visits =
                     keys.record_limit(range, keys.visit_limit(*visits)).map_or(0, |max| visits.saturating_sub(max));
                 *visits -= reserved_visits;
-                keys.cache_range(range, keys.visit_limit(*visits));
+                if !keys.cache_range(range, keys.visit_limit(*visits)) {
+                    return retry_later((key, end), reverse, visits);
+                }
             }
             let next_key = store.scan_directed((key, end), reverse, params.revision, visits, visit);
             *visits += reserved_visits;
             next_key
         })
     }
+}
+
+/// Ends a step that needs a leaf which is being repaired. Returns the key at which the next step begins.
+fn retry_later((key, end): (&[u8], &[u8]), reverse: bool, visits: &mut usize) -> Option<Vec<u8>> {
+    *visits = 0;
+    Some(if reverse { end } else { key }.to_vec())
 }

@@ -407,6 +407,11 @@ impl Store {
         self.history.iter_from(from).map(|entry| (entry.number, Change::parse(entry)))
     }
 
+    /// Whether all changes from `revision` on are in memory.
+    pub fn has_resident_changes(&self, revision: u64) -> bool {
+        self.history.last_evicted_prefix().is_none_or(|body| entry_revision(body) < revision)
+    }
+
     /// The version that a change wrote, which may be a deletion.
     pub fn version_written_by(&self, number: u64, change: &Change<'_>) -> Option<Version<'_>> {
         match self.history.successor(number) {
@@ -501,7 +506,7 @@ impl Store {
     /// Counts without a scan: the current keys, minus those created after `revision`, plus those deleted after it. Returns `None`
     /// if the caller must scan instead.
     fn count_by_rank(&self, (from, end): (&[u8], &[u8]), revision: u64, visits: &mut usize) -> Option<u64> {
-        if end.is_empty() {
+        if end.is_empty() || !self.has_resident_changes(revision.saturating_add(1)) {
             return None;
         }
         let current_count =
@@ -560,6 +565,7 @@ impl Store {
                 self.change_bytes -= bytes;
                 continue;
             }
+            self.history.trim_read_cache();
             let Some(entry) = self.history.entry(self.first_unfreed_change) else { break };
             let change = Change::parse(entry);
             is_done = change.revision >= below_revision;

@@ -46,6 +46,15 @@ impl Machine {
         reads_single_leaf
     }
 
+    /// The history of the `kv` realm. No other realm has one.
+    pub fn history(&self) -> &History {
+        self.kv.history().expect("`kv` has a history")
+    }
+
+    pub fn history_mut(&mut self) -> &mut History {
+        self.kv.history_mut().expect("`kv` has a history")
+    }
+
     pub fn registers(&self) -> &Registers {
         &self.registers
     }
@@ -73,7 +82,9 @@ impl Machine {
 
     /// See `Table::trim_read_cache`.
     pub fn trim_read_cache(&mut self) -> bool {
-        self.kv.tables_mut()[kv::KEYS].trim_read_cache() | self.tree.tables_mut()[tree::NODES].trim_read_cache()
+        self.kv.tables_mut()[kv::KEYS].trim_read_cache()
+            | self.tree.tables_mut()[tree::NODES].trim_read_cache()
+            | self.history_mut().trim_read_cache()
     }
 
     pub fn clear_read_cache(&mut self) {

@@ -110,6 +110,10 @@ impl Disk for EventLoop {
         self.files().file_worker.submit(Job::Truncate { token, file, len });
     }
 
+    fn discard(&mut self, token: u64, file: File, offset: u64, len: u64) {
+        self.files().file_worker.submit(Job::Discard { token, file, offset, len });
+    }
+
     fn remove(&mut self, token: u64, file: File) {
         let files = self.files();
         files.handles.retain(|(name, _)| *name != file);

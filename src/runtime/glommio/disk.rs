@@ -49,6 +49,10 @@ impl Disk for Executor {
         self.submit_file_job(Job::Truncate { token, file, len });
     }
 
+    fn discard(&mut self, token: u64, file: File, offset: u64, len: u64) {
+        self.submit_file_job(Job::Discard { token, file, offset, len });
+    }
+
     fn remove(&mut self, token: u64, file: File) {
         self.files.borrow_mut().remove(&file);
         self.submit_file_job(Job::Remove { token, file });

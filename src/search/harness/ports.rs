@@ -107,6 +107,11 @@ impl Disk for MemoryPorts {
         self.completions.push(DiskEvent::Written { token, result: Ok(()) });
     }
 
+    fn discard(&mut self, token: u64, file: File, offset: u64, len: u64) {
+        self.erase(file, offset..offset + len);
+        self.completions.push(DiskEvent::Written { token, result: Ok(()) });
+    }
+
     fn remove(&mut self, token: u64, file: File) {
         let result = BlockingDisk::remove(self, file);
         self.completions.push(DiskEvent::Removed { token, result });

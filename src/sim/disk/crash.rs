@@ -54,7 +54,7 @@ impl VirtualDisk {
                         image.truncate(len as usize + self.rng.below(excess_pages + 1) as usize * PAGE);
                     }
                 }
-                DiskOp::Read { .. } => {}
+                DiskOp::Read { .. } | DiskOp::Discard { .. } => {}
             }
         }
     }

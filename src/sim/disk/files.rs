@@ -1,5 +1,7 @@
 //! Creates, truncates and removes the files of a virtual disk.
 
+use std::ops::Range;
+
 use quorate_base::PAGE;
 use quorate_base::ports::{DiskFault, File};
 
@@ -31,10 +33,19 @@ impl VirtualDisk {
         Ok(())
     }
 
+    pub(super) fn erase(&mut self, file: File, range: Range<u64>) {
+        self.extent_store.extents().retain(|(other, offset), _| *other != file || !range.contains(offset));
+        if let Some(image) = self.contents.get_mut(&file) {
+            let [start, end] = [range.start, range.end].map(|offset| image.len().min(offset as usize));
+            image[start..end].fill(0);
+        }
+    }
+
     /// Removes a file. Like the real runtime, the disk keeps one removed snapshot file for reuse, and invalidates that
     /// file by cutting off its last page.
     pub(super) fn remove_file(&mut self, file: File) {
         let Some(mut image) = self.contents.remove(&file) else { return };
+        self.bad_pages.retain(|(other, _)| *other != file);
         if file.snapshot_index().is_some() && self.spare_file.is_none() {
             image.truncate(image.len().saturating_sub(PAGE));
             self.spare_file = Some(image);

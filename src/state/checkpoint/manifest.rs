@@ -7,7 +7,8 @@
 //! ```
 //! Each list begins with its length. Numbers without a type are `varint`s.
 
-use super::{CorruptionError, Location, PartId};
+use super::{CorruptionError, IndexedLeaf, Location, PartId};
+use crate::table::LeafRef;
 use crate::{history, varint};
 
 #[derive(Clone, Debug, Default)]
@@ -46,6 +47,12 @@ pub struct HistoryBlock {
 impl HistoryBlock {
     pub fn new(id: PartId, block: &history::Block, modified_index: u64, location: Location) -> HistoryBlock {
         HistoryBlock { id, first_entry: block.first, entries: block.ends.len() as u64, modified_index, location }
+    }
+
+    /// Reads and repairs treat a block like a leaf whose key is the number of its first entry.
+    pub fn as_leaf(&self) -> IndexedLeaf {
+        let leaf_ref = LeafRef { location: self.location, records: self.entries as u32 };
+        IndexedLeaf { key: [&self.id[..], &self.first_entry.to_be_bytes()].concat(), leaf_ref }
     }
 
     pub fn encode(&self, out: &mut Vec<u8>) {

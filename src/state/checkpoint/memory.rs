@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use super::index::Entry;
 use super::{CheckpointIndex, CorruptionError, PartId, StateParts, split_key};
-use crate::table::{KeyList, LeafDecoder, LeafImage, LeafRef, LeafRequest, PrefetchSet};
+use crate::history::SavedBlocks;
+use crate::table::{KeyList, LeafDecoder, LeafImage, LeafReader, LeafRef, LeafRequest, PrefetchSet};
 
 /// The number of index entries that one call of `Preloader::scan_index` visits.
 const ENTRIES_PER_STEP: usize = 4096;
@@ -83,6 +85,12 @@ impl CheckpointIndex {
     /// The tables whose leaves can be evicted.
     pub fn paged_tables(&self) -> impl Iterator<Item = PartId> {
         self.manifest.parts.iter().filter(|part| part.has_summaries).map(|part| part.id)
+    }
+
+    /// Locates the history's blocks. `reader` must read the newest checkpoint.
+    pub fn saved_blocks(&self, reader: Arc<dyn LeafReader>) -> SavedBlocks {
+        let blocks = self.manifest.blocks.iter().map(|block| (block.first_entry, block.as_leaf().leaf_request()));
+        SavedBlocks { reader, blocks: blocks.collect(), recent_blocks: Arc::default() }
     }
 
     /// Whether the index is in memory. Eviction, preloading and repair require it.

@@ -11,7 +11,7 @@ use quorate_base::checksum::hash64;
 use super::checkpoint_index::ExtentUsage;
 use super::index::{self, Entry, MALFORMED};
 use super::manifest::{Manifest, Part};
-use super::runs::{MergeStep, RunMerger};
+use super::runs::{MergeStep, RunMerger, distinct_runs};
 use super::{CheckpointIndex, CorruptionError, PartId, ReadRequest, ReadTag, ReadTask, SavedTables, covering_range};
 use crate::snapshot::{HISTORY_TABLE, LoadedPart};
 use crate::table::{Builder, FIRST_GENERATION, InnerNodeBuilder, KEY_MAX, LeafDecoder, LeafRequest, PrefetchSet};
@@ -19,6 +19,9 @@ use crate::{History, Table};
 
 /// The maximum number of index entries that one step merges.
 const MERGES_PER_STEP: usize = 4000;
+
+/// Limits the history blocks that wait in memory while an earlier block is repaired.
+const BLOCKS_AHEAD_MAX: usize = 16;
 
 const UNLISTED_EXTENT: CorruptionError = CorruptionError::Malformed("it refers to an extent that it does not list");
 
@@ -55,6 +58,8 @@ pub struct CheckpointOpener {
     loaded_block_count: usize,
     early_blocks: BTreeMap<usize, Vec<u8>>,
     histories: BTreeMap<PartId, History>,
+    /// If set, only about this many bytes of a history stay in memory. Call [`History::attach`] before reading the rest.
+    pub history_bytes_max: Option<u64>,
     builders: TableBuilders,
     /// One table per part of the manifest. Empty until the index is merged.
     tables: Vec<Table>,
@@ -101,7 +106,7 @@ impl CheckpointOpener {
         };
         Ok(CheckpointOpener {
             runs: RunMerger::new(&manifest.runs),
-            missing_chunk_count: manifest.index_chunks().count(),
+            missing_chunk_count: distinct_runs(&manifest.runs).map(|equal_runs| equal_runs[0].len()).sum(),
             manifest,
             builders,
             ..CheckpointOpener::default()
@@ -119,6 +124,7 @@ impl CheckpointOpener {
             let load_result = ends_and_bytes
                 .and_then(|(ends, bytes)| history.load(block.first_entry, ends.as_chunks().0, bytes).ok());
             load_result.ok_or(CorruptionError::Malformed("a block of its history is malformed"))?;
+            while self.history_bytes_max.is_some_and(|max| history.resident_bytes() > max) && history.evict_oldest() {}
         }
         Ok(())
     }
@@ -212,7 +218,9 @@ impl ReadTask for CheckpointOpener {
         if let Some(read) = self.runs.next_read(usize::MAX) {
             return Some(read);
         }
-        if let Some(block) = self.manifest.blocks.get(self.requested_block_count) {
+        if let Some(block) = self.manifest.blocks.get(self.requested_block_count)
+            && self.requested_block_count < self.loaded_block_count + BLOCKS_AHEAD_MAX
+        {
             self.requested_block_count += 1;
             return Some(ReadRequest::new(block.location, ReadTag::Block(self.requested_block_count - 1)));
         }
@@ -221,7 +229,7 @@ impl ReadTask for CheckpointOpener {
             std::iter::from_fn(|| self.is_merged.then(|| required_leaves.pop())?).find(|group| !group.is_empty())?;
         let ((offset, len), extent) = (covering_range(&group), required_leaves.len());
         self.leaves_in_flight.insert(extent, group);
-        Some(ReadRequest { offset, len, tag: ReadTag::Leaves(extent as u64, 0) })
+        Some(ReadRequest { offset, len, copy_offset: None, tag: ReadTag::Leaves(extent as u64, 0) })
     }
 
     fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError> {

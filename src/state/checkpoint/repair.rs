@@ -1,7 +1,7 @@
 //! Repairs damaged extents. Each affected leaf is loaded from the disk or from a peer, and then rewritten.
 //!
 //! Leaf boundaries differ between nodes. A node therefore asks a peer for a given number of records starting at a given key, and
-//! verifies them against the checksum in its own index.
+//! verifies them against the checksum in its own index. For a history block, the key is the number of its first entry.
 //!
 //! ```text
 //! request  record count | checksum u64 | table id | first key
@@ -10,18 +10,20 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
+use quorate_base::checksum::hash64;
+
 use super::index::Entry;
 use super::{
-    CheckpointIndex, CorruptionError, FoundLeaves, IndexedLeaf, Location, ReadRequest, ReadTag, ReadTask, StateParts,
-    split_key,
+    CheckpointIndex, CorruptionError, IndexedLeaf, Location, ReadRequest, ReadTag, ReadTask, StateParts, split_key,
 };
+use crate::snapshot::HISTORY_TABLE;
 use crate::table::{LeafDecoder, LeafRequest, PAGE_MAX, SavedLeaf};
 use crate::varint;
 
 /// The number of index entries that one step of the search visits.
 const VISITS_PER_STEP: usize = 8192;
 /// An upper bound on the number of records in a leaf.
-const RECORDS_MAX: u64 = 512;
+const RECORDS_MAX: usize = 512;
 
 /// A scan of the index for the leaves in damaged extents.
 #[derive(Default)]
@@ -87,24 +89,63 @@ pub struct RepairRequest {
     key: Vec<u8>,
 }
 
+/// The leaves or the history block that may hold the records of a `RepairRequest`.
+#[derive(Default)]
+pub struct RepairSource {
+    leaves: Vec<SavedLeaf>,
+    /// The number of entries of a history block, and its stored form.
+    block: Option<(usize, Vec<u8>)>,
+}
+
 impl RepairRequest {
     pub fn decode(mut bytes: &[u8]) -> Option<RepairRequest> {
-        let records = varint::decode(&mut bytes).filter(|records| *records <= RECORDS_MAX)? as usize;
+        let records = u32::try_from(varint::decode(&mut bytes)?).ok()? as usize;
         let checksum = u64::from_le_bytes(varint::take_array(&mut bytes)?);
-        (bytes.len() >= 2).then(|| RepairRequest { records, checksum, key: bytes.to_vec() })
+        let request = (bytes.len() >= 2).then(|| RepairRequest { records, checksum, key: bytes.to_vec() });
+        request.filter(|request| records <= RECORDS_MAX || request.is_for_history())
     }
 
-    /// Finds the leaves of the current state that hold the requested keys.
-    pub fn find_in_state(&self, parts: &mut impl StateParts) -> FoundLeaves {
-        let (id, from) = split_key(&self.key);
-        let has_table = parts.tables().iter().any(|table| table.0 == id);
-        FoundLeaves(if has_table { parts.table(id).find_leaves(from, self.records) } else { Vec::new() })
+    fn is_for_history(&self) -> bool {
+        self.key[1] == HISTORY_TABLE
     }
 
-    /// Finds the leaves of the newest checkpoint that hold the requested keys. They help if the peer is blocked on a command that
-    /// has already changed these records on this node.
-    pub fn find_in_checkpoint(&self, checkpoint: &CheckpointIndex) -> FoundLeaves {
-        let (id, mut record_count) = (split_key(&self.key).0, 0);
+    /// Finds the requested records in the current state.
+    pub fn find_in_state(&self, parts: &mut impl StateParts) -> RepairSource {
+        let ((id, from), mut source) = (split_key(&self.key), RepairSource::default());
+        if parts.tables().iter().any(|table| table.0 == id) {
+            source.leaves = parts.table(id).find_leaves(from, self.records);
+        } else if let Some((_, history)) = parts.histories().into_iter().find(|history| history.0 == id)
+            && let Some(block) =
+                from.try_into().ok().and_then(|first| history.resident_block(u64::from_be_bytes(first)))
+        {
+            block.store(&mut source.block.insert((block.ends.len(), Vec::new())).1);
+        }
+        source
+    }
+
+    /// Adds `leaf` to `source` if it may hold requested records. Call this for each entry of an `IndexScan`.
+    pub fn find_in_scan(&self, leaf: &IndexedLeaf, source: &mut RepairSource) {
+        if leaf.key[..2] != self.key[..2] || self.is_for_history() && leaf.key != self.key {
+            return;
+        }
+        if leaf.key <= self.key {
+            source.leaves.clear();
+        }
+        let record_count =
+            |leaf: &SavedLeaf| if let SavedLeaf::Evicted(leaf) = leaf { leaf.leaf_ref.records } else { 0 };
+        if (source.leaves.iter().skip(1).map(record_count).sum::<u32>() as usize) < self.records {
+            source.leaves.push(SavedLeaf::Evicted(leaf.leaf_request()));
+        }
+    }
+
+    /// Finds the requested records in the newest checkpoint. That helps if the peer is blocked on a command that has already
+    /// changed them on this node.
+    pub fn find_in_checkpoint(&self, checkpoint: &CheckpointIndex) -> RepairSource {
+        let (id, mut record_count, mut source) = (split_key(&self.key).0, 0, RepairSource::default());
+        if self.is_for_history() {
+            checkpoint.manifest.blocks.iter().for_each(|block| self.find_in_scan(&block.as_leaf(), &mut source));
+            return source;
+        }
         let first_entry = checkpoint.index.descend(Bound::Included(&self.key)).next();
         let later_entries = checkpoint.index.ascend(Bound::Excluded(&self.key)).take_while(|(_, value)| {
             let is_needed = record_count < self.records;
@@ -113,34 +154,44 @@ impl RepairRequest {
         });
         let entries = first_entry.into_iter().chain(later_entries).filter(|(key, _)| key.starts_with(&id));
         let leaves = entries.map(|(_, value)| LeafRequest { id, leaf_ref: Entry::decode_trusted(value).leaf_ref });
-        FoundLeaves(leaves.map(SavedLeaf::Evicted).collect())
+        source.leaves.extend(leaves.map(SavedLeaf::Evicted));
+        source
     }
 }
 
 /// Reads the leaves that were found for a `RepairRequest`, and builds the response.
 pub struct RepairResponder {
-    leaves: Vec<SavedLeaf>,
-    /// The position in `leaves` up to which the reads have started.
+    source: RepairSource,
+    /// The position in `source.leaves` up to which the reads have started.
     read_position: usize,
     decoder: LeafDecoder,
 }
 
 impl RepairResponder {
-    pub fn new(request: &RepairRequest, FoundLeaves(mut leaves): FoundLeaves) -> RepairResponder {
+    pub fn new(request: &RepairRequest, mut source: RepairSource) -> RepairResponder {
         // A large record has a leaf of its own, so it cannot be among several requested records. This bounds the reads.
         let is_large = |leaf: &LeafRequest| leaf.leaf_ref.location.len as usize > 2 * PAGE_MAX;
-        leaves.retain(|leaf| request.records == 1 || !matches!(leaf, SavedLeaf::Evicted(leaf) if is_large(leaf)));
-        RepairResponder { leaves, read_position: 0, decoder: LeafDecoder::default() }
+        let may_be_large = request.records == 1 || request.is_for_history();
+        source.leaves.retain(|leaf| may_be_large || !matches!(leaf, SavedLeaf::Evicted(leaf) if is_large(leaf)));
+        RepairResponder { source, read_position: 0, decoder: LeafDecoder::default() }
     }
 
     /// Whether all reads have completed.
     pub fn is_ready(&self) -> bool {
-        !self.leaves.iter().any(|leaf| matches!(leaf, SavedLeaf::Evicted(_)))
+        !self.source.leaves.iter().any(|leaf| matches!(leaf, SavedLeaf::Evicted(_)))
     }
 
     /// Returns the encoded leaf, or `None` if the records differ from the requested ones.
     pub fn response(&mut self, request: &RepairRequest) -> Option<Vec<u8>> {
+        if let Some((entry_count, stored)) = &self.source.block {
+            // This node's block may have later entries too.
+            let (ends, entries) = stored.split_at_checked(4 * entry_count)?;
+            let ends = ends.as_chunks::<4>().0.get(..request.records)?;
+            let bytes = [ends.as_flattened(), entries.get(..u32::from_le_bytes(*ends.last()?) as usize)?].concat();
+            return (hash64(&bytes) == request.checksum).then_some(bytes);
+        }
         let images = self
+            .source
             .leaves
             .iter()
             .filter_map(|leaf| if let SavedLeaf::Resident(image) = leaf { Some(image) } else { None });
@@ -153,7 +204,7 @@ impl RepairResponder {
 
 impl ReadTask for RepairResponder {
     fn next_read(&mut self) -> Option<ReadRequest> {
-        self.leaves.iter().enumerate().skip(self.read_position).find_map(|(position, leaf)| {
+        self.source.leaves.iter().enumerate().skip(self.read_position).find_map(|(position, leaf)| {
             let SavedLeaf::Evicted(leaf) = leaf else { return None };
             self.read_position = position + 1;
             Some(ReadRequest::new(leaf.leaf_ref.location, ReadTag::Leaves(0, position)))
@@ -163,10 +214,14 @@ impl ReadTask for RepairResponder {
     /// Skips a damaged leaf, because the other leaves may hold all requested records.
     fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError> {
         if let ReadTag::Leaves(_, position) = read.tag
-            && let SavedLeaf::Evicted(leaf) = self.leaves[position]
+            && let SavedLeaf::Evicted(leaf) = self.source.leaves[position]
         {
-            self.leaves[position] =
-                self.decoder.decode(leaf.leaf_ref, bytes).map_or(SavedLeaf::Superseded, SavedLeaf::Resident);
+            self.source.leaves[position] = SavedLeaf::Superseded;
+            if leaf.id[1] == HISTORY_TABLE {
+                self.source.block = Some((leaf.leaf_ref.records as usize, bytes.to_vec()));
+            } else if let Ok(image) = self.decoder.decode(leaf.leaf_ref, bytes) {
+                self.source.leaves[position] = SavedLeaf::Resident(image);
+            }
         }
         Ok(())
     }

@@ -1,4 +1,7 @@
-//! Merges the sorted runs of a checkpoint's index while their chunks are still being read.
+//! Writes the sorted runs of a checkpoint's index, and merges them while their chunks are still being read.
+//!
+//! No peer can repair the index, so each run is stored twice. The manifest lists the copy as the next run, which older releases
+//! can also read.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -7,10 +10,51 @@ use std::ops::Range;
 use quorate_base::checksum::hash64;
 
 use super::index::{MALFORMED, decode_record};
+use super::stream::Appender;
 use super::{CorruptionError, Location, ReadRequest, ReadTag};
 
 /// The number of chunks per run that a streaming merge reads ahead.
 pub const READ_AHEAD: usize = 4;
+
+/// Groups each run with its copy, if it has one.
+pub fn distinct_runs(runs: &[Vec<Location>]) -> impl Iterator<Item = &[Vec<Location>]> {
+    runs.chunk_by(|run, next| run.iter().map(|chunk| chunk.checksum).eq(next.iter().map(|chunk| chunk.checksum)))
+}
+
+/// Appends the chunks of a run and of its copy. A chunk never shares an extent with its copy.
+#[derive(Default)]
+pub(super) struct RunWriter {
+    run: Vec<Location>,
+    copy: Vec<Location>,
+    uncopied_chunks: VecDeque<Vec<u8>>,
+}
+
+impl RunWriter {
+    pub fn push(&mut self, chunk: &[u8], stream: &mut Appender) {
+        self.run.push(stream.append_raw(chunk));
+        self.uncopied_chunks.push_back(chunk.to_vec());
+        self.write_copies(stream);
+    }
+
+    fn write_copies(&mut self, stream: &mut Appender) {
+        while let Some(original) = self.run.get(self.copy.len())
+            && original.extents(stream.usage.extent_bytes).end <= stream.next_extent
+            && let Some(chunk) = self.uncopied_chunks.pop_front()
+        {
+            self.copy.push(stream.append_raw(&chunk));
+        }
+    }
+
+    /// Closes the stream's last extent, and adds the run and its copy to `runs`.
+    pub fn finish(&mut self, stream: &mut Appender, runs: &mut Vec<Vec<Location>>) {
+        stream.close_extent();
+        self.write_copies(stream);
+        stream.close_extent();
+        if !self.run.is_empty() {
+            runs.extend([&mut self.run, &mut self.copy].map(std::mem::take));
+        }
+    }
+}
 
 pub enum MergeStep {
     /// An entry is available from `RunMerger::entry`.
@@ -24,6 +68,7 @@ pub enum MergeStep {
 #[derive(Clone, Default)]
 struct Cursor {
     locations: Vec<Location>,
+    copies: Vec<Location>,
     /// The number of fully decoded chunks.
     decoded_chunk_count: usize,
     /// The current chunk and the later chunks that were requested. `None` marks a read in flight.
@@ -66,8 +111,11 @@ pub struct RunMerger {
 
 impl RunMerger {
     pub fn new(runs: &[Vec<Location>]) -> RunMerger {
-        let cursors = runs.iter().map(|run| Cursor { locations: run.clone(), ..Cursor::default() }).collect();
-        RunMerger { cursors, consumed_runs: (0..runs.len()).collect(), ..RunMerger::default() }
+        let cursors = Vec::from_iter(distinct_runs(runs).map(|equal_runs| {
+            let copies = equal_runs.get(1).cloned().unwrap_or_default();
+            Cursor { locations: equal_runs[0].clone(), copies, ..Cursor::default() }
+        }));
+        RunMerger { consumed_runs: (0..cursors.len()).collect(), cursors, ..RunMerger::default() }
     }
 
     /// Returns the next chunk to read, keeping up to `read_ahead` chunks per run buffered or in flight.
@@ -76,7 +124,8 @@ impl RunMerger {
             let index = cursor.decoded_chunk_count + cursor.chunks.len();
             let location = *cursor.locations.get(index).filter(|_| cursor.chunks.len() < read_ahead)?;
             cursor.chunks.push_back(None);
-            Some(ReadRequest::new(location, ReadTag::IndexChunk(run, index)))
+            let copy_offset = cursor.copies.get(index).map(|copy| copy.offset);
+            Some(ReadRequest { copy_offset, ..ReadRequest::new(location, ReadTag::IndexChunk(run, index)) })
         })
     }
 

@@ -92,7 +92,7 @@ impl SavedTables {
         for (id, history) in parts.histories() {
             let (count, bytes, digest) = (history.len(), history.size_bytes(), history.digest());
             start.parts.push(Part { id, has_summaries: false, count, bytes, digest });
-            start.blocks.extend(history.freeze().map(|block| (id, block)));
+            start.blocks.extend(history.freeze().blocks.into_iter().map(|block| (id, block)));
         }
         start.parts.sort_by_key(|part| part.id);
         self.generation += 1;

@@ -1,5 +1,6 @@
 mod delta;
 mod harness;
+mod history;
 
 use std::ops::Bound;
 use std::sync::atomic::Ordering;
@@ -216,8 +217,10 @@ fn damaged_extent_is_detected_and_repaired_from_memory() {
         node.save();
         let Some(&number) = node.extents.get(index) else { return assert!(index > 10) };
         node.disk.extents.insert(number, corrupt_extent());
-        assert!(matches!(node.open(LeafMode::Load), Err(CorruptionError::Checksum { .. })), "extent {number}");
-        assert!(matches!(node.open(LeafMode::Verify), Err(CorruptionError::Checksum { .. })), "extent {number}");
+        // The last extent holds only the copy of the index.
+        for mode in [LeafMode::Load, LeafMode::Verify].into_iter().filter(|_| index + 1 < node.extents.len()) {
+            assert!(matches!(node.open(mode), Err(CorruptionError::Checksum { .. })), "extent {number}");
+        }
         node.checkpoint.on_damaged_extent(number);
         assert!(node.repair().is_empty() && node.checkpoint.damaged_count() == 1);
         node.save();

@@ -14,13 +14,15 @@ use std::collections::VecDeque;
 use std::ops::Bound;
 
 use quorate_base::Block;
+use quorate_base::checksum::hash64;
 use triomphe::Arc;
 
 use super::checkpoint_index::{CheckpointIndex, CleanerPass, ExtentUsage};
 use super::index::{CHUNK_BYTES, Entry, RecordEncoder};
 use super::manifest::{HistoryBlock, Manifest};
+use super::runs::RunWriter;
 use super::stream::Appender;
-use super::{CheckpointStart, IndexedLeaf, PartId, SummaryFn};
+use super::{CheckpointStart, CorruptionError, IndexedLeaf, PartId, ReadRequest, ReadTag, ReadTask, SummaryFn};
 use crate::table::{LeafImage, LeafRef, PREFETCH_KEYS_MAX};
 use crate::{Table, history};
 
@@ -74,6 +76,7 @@ pub struct CheckpointWriter {
     index: u64,
     manifest: Manifest,
     stream: Appender,
+    run: RunWriter,
     cleaner_pass: Option<CleanerPass>,
     /// How many more index entries the cleaner may visit.
     visit_quota: usize,
@@ -87,6 +90,9 @@ pub struct CheckpointWriter {
     awaits_leaves: bool,
     leaf_bytes: usize,
     blocks: VecDeque<(PartId, Arc<history::Block>, u64)>,
+    /// The evicted history blocks that must move, as positions in `manifest.blocks`.
+    block_moves: Vec<usize>,
+    is_reading: bool,
     /// The changed index entries, which form the new sorted run of the index unless `is_full_run` is set.
     changes: Table,
     /// The undo log of the index, with one chunk of former entries per step. `step_undo` collects the current step's chunk.
@@ -132,7 +138,7 @@ impl CheckpointWriter {
 
     /// Whether `step` can do something without further input.
     pub fn has_work(&self) -> bool {
-        !matches!(self.phase, Phase::Collect | Phase::Pin) && !self.awaits_leaves
+        !matches!(self.phase, Phase::Collect | Phase::Pin) && !self.awaits_leaves && !self.awaits_block()
     }
 
     /// Does a bounded amount of work. Must not be called again after `Done`.
@@ -144,6 +150,7 @@ impl CheckpointWriter {
                 Phase::Replace => return self.retire_replaced(checkpoint),
                 Phase::Leaves if !self.leaves.is_empty() => self.write_leaves(checkpoint),
                 Phase::Leaves => return self.clean(checkpoint),
+                Phase::Blocks if self.awaits_block() => {}
                 Phase::Blocks => self.write_block(),
                 Phase::Index => self.write_index_chunk(checkpoint),
                 Phase::Done => {
@@ -247,13 +254,10 @@ impl CheckpointWriter {
     fn write_block(&mut self) {
         let Some((id, block, modified_index)) = self.blocks.pop_front() else {
             self.manifest.blocks.sort_by_key(|block| (block.id, block.first_entry));
-            self.manifest.runs.push(Vec::new());
             self.phase = Phase::Index;
             return;
         };
-        self.scratch.clear();
-        self.scratch.extend_from_slice(block.ends.as_flattened());
-        self.scratch.extend_from_slice(&block.bytes);
+        block.store(&mut self.scratch);
         let location = self.stream.append_raw(&self.scratch);
         self.manifest.blocks.push(HistoryBlock::new(id, &block, modified_index, location));
     }
@@ -270,13 +274,40 @@ impl CheckpointWriter {
             }
         }
         if self.encoder.bytes.is_empty() {
-            self.manifest.runs.retain(|run| !run.is_empty());
-            self.stream.close_extent();
+            self.run.finish(&mut self.stream, &mut self.manifest.runs);
             self.phase = Phase::Done;
             return;
         }
         self.last_key.clone_from(&self.encoder.last_key);
-        let location = self.stream.append_raw(&self.encoder.bytes);
-        self.manifest.runs.last_mut().expect("the run was begun").push(location);
+        self.run.push(&self.encoder.bytes, &mut self.stream);
+    }
+
+    fn awaits_block(&self) -> bool {
+        self.phase == Phase::Blocks && !self.block_moves.is_empty() && self.stream.full_extents.is_empty()
+    }
+
+    /// Ends the current read of a history block. If the read has failed, the block stays where it is.
+    pub fn end_read(&mut self) {
+        self.block_moves.pop();
+        self.is_reading = false;
+    }
+}
+
+/// Reads the evicted history blocks that must move, one at a time, from the previous checkpoint.
+impl ReadTask for CheckpointWriter {
+    fn next_read(&mut self) -> Option<ReadRequest> {
+        let position = *self.block_moves.last().filter(|_| self.awaits_block() && !self.is_reading)?;
+        self.is_reading = true;
+        Some(ReadRequest::new(self.manifest.blocks[position].location, ReadTag::Block(position)))
+    }
+
+    fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError> {
+        let ReadTag::Block(position) = read.tag else { unreachable!("the writer reads only history blocks") };
+        let location = &mut self.manifest.blocks[position].location;
+        location.verify_checksum(hash64(bytes))?;
+        self.stream.usage.remove(*location);
+        *location = self.stream.append(bytes, location.checksum);
+        self.end_read();
+        Ok(())
     }
 }

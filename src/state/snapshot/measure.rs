@@ -49,7 +49,8 @@ impl SizeCalculator {
                     None => drop(self.parts.pop()),
                 },
                 Some((_, _, Part::History(history))) => {
-                    let block_lengths = history.map(|block| padded_len(BLOCK_HEADER_BYTES + block.stored_len()));
+                    let block_lengths =
+                        history.blocks.iter().map(|block| padded_len(BLOCK_HEADER_BYTES + block.stored_len()));
                     self.snapshot_bytes += block_lengths.sum::<u64>();
                     self.parts.pop();
                     self.finish_chunk();

@@ -6,7 +6,7 @@ use triomphe::Arc;
 
 use super::Table;
 use super::inner::{Children, Node};
-use super::leaf::Leaf;
+use super::leaf::{Leaf, OnDamage};
 use super::page::{Key, Page, PageView};
 use super::paging::Paging;
 
@@ -79,7 +79,8 @@ impl FrozenTable {
                             }
                             run.push(*next);
                         }
-                        self.read_ahead.extend(self.paging.read(&run).into_iter().rev());
+                        let pages = self.paging.read(&run, OnDamage::Wait).expect("the read has waited");
+                        self.read_ahead.extend(pages.into_iter().rev());
                     }
                     return self.read_ahead.pop();
                 }

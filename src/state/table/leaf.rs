@@ -1,9 +1,14 @@
 //! A parent's reference to a leaf, which is either a page in memory or a location in a checkpoint.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
 
+use quorate_base::checksum::hash64;
+
+use super::image::LeafDecoder;
 use super::page::{Page, PageView};
 use crate::location::{CorruptionError, Location, PartId};
+use crate::snapshot::HISTORY_TABLE;
 
 #[derive(Clone)]
 pub(super) enum Leaf {
@@ -46,15 +51,49 @@ pub type PrefetchSet = Vec<LeafRequest>;
 pub trait LeafReader: Send + Sync {
     /// Reads a byte range of the checkpoint stream with a blocking call. Returns an empty vector on failure.
     fn read(&self, offset: u64, len: usize) -> Vec<u8>;
-    /// Blocks until a peer has supplied the bytes of a damaged leaf. Returns `None` on timeout.
-    fn await_repair(&self, _leaf: LeafRequest) -> Option<Vec<u8>> {
-        None
+    /// Starts the repair of a damaged leaf or history block, or returns its result. `None` means that no copy was found.
+    fn repair(&self, _leaf: LeafRequest, _on_damage: OnDamage) -> Poll<Option<Vec<u8>>> {
+        Poll::Ready(None)
     }
     /// Reports that a leaf which a reader needs is damaged and could not be repaired. The node must restart.
     fn on_fatal_damage(&self, error: &CorruptionError);
 }
 
+/// What a reader does while a damaged leaf is repaired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnDamage {
+    /// It blocks its thread. The repair times out if it needs that thread.
+    Wait,
+    /// It tries again later.
+    Retry,
+}
+
 impl LeafRequest {
+    /// Whether `bytes` are the stored form of this leaf or history block.
+    pub fn is_intact(&self, bytes: &[u8]) -> bool {
+        let location = self.leaf_ref.location;
+        bytes.len() == location.len as usize
+            && match self.id[1] {
+                HISTORY_TABLE => location.verify_checksum(hash64(bytes)).is_ok(),
+                _ => LeafDecoder::default().verify(self.leaf_ref, bytes).is_ok(),
+            }
+    }
+
+    /// Reads and verifies the stored form, and has it repaired if necessary. Returns `None` only for `OnDamage::Retry`. Callers can
+    /// neither handle an error nor continue without the records, so the process terminates if the repair fails.
+    pub(crate) fn read(self, reader: &dyn LeafReader, on_damage: OnDamage) -> Option<Vec<u8>> {
+        let bytes = reader.read(self.offset(), self.leaf_ref.location.len as usize);
+        if self.is_intact(&bytes) {
+            return Some(bytes);
+        }
+        let Poll::Ready(bytes) = reader.repair(self, on_damage) else { return None };
+        bytes.or_else(|| {
+            let error = CorruptionError::Checksum { offset: self.offset() };
+            reader.on_fatal_damage(&error);
+            panic!("the checkpoint is damaged: {error}");
+        })
+    }
+
     /// The leaf's offset in the byte stream that checkpoints append to. This offset identifies the leaf.
     pub fn offset(&self) -> u64 {
         self.leaf_ref.location.offset

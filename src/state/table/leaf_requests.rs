@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::image::LeafImage;
 use super::inner::{Children, Inner, Node};
-use super::leaf::{Leaf, LeafRequest, PrefetchSet};
+use super::leaf::{Leaf, LeafRequest, OnDamage, PrefetchSet};
 use super::{SavedLeaf, Table};
 
 /// The maximum number of records that a scan visits per step if each record may cost a blocking read.
@@ -46,7 +46,7 @@ impl LeafPrefetcher<'_> {
     /// Like `add_key`, for each leaf that a scan of `range` visits to find `max_records` records. Returns the number of records
     /// in those leaves, not counting the first leaf.
     pub fn add_range(&mut self, range: ScanRange<'_>, max_records: usize) -> usize {
-        self.table.for_each_leaf(range, max_records, |leaf| self.request_leaf(leaf))
+        self.table.for_each_scanned_leaf(range, max_records, |leaf| self.request_leaf(leaf))
     }
 
     /// Whether the prefetcher has reached `PREFETCH_BYTES_MAX` and ignores further leaves.
@@ -80,16 +80,42 @@ impl Table {
     }
 
     /// Loads the evicted leaves of a scan into the read cache, with coalesced blocking reads. Use this only on a short-lived
-    /// view.
-    pub fn cache_range(&self, range: ScanRange<'_>, max_records: usize) {
+    /// view. Returns false while one of the leaves is being repaired.
+    #[must_use]
+    pub fn cache_range(&self, range: ScanRange<'_>, max_records: usize) -> bool {
         let mut leaves = Vec::new();
-        self.for_each_leaf(range, max_records, |leaf| {
+        self.for_each_scanned_leaf(range, max_records, |leaf| {
             if let Leaf::Evicted(leaf_ref) = leaf {
                 leaves.push(*leaf_ref);
             }
         });
         leaves.sort_unstable_by_key(|leaf_ref| leaf_ref.location.offset);
-        self.pool.paging.cache_leaves(&leaves);
+        self.pool.paging.cache_leaves(&leaves)
+    }
+
+    /// Like `cache_range`, for one key.
+    #[must_use]
+    pub fn cache_key(&self, key: &[u8]) -> bool {
+        let Leaf::Evicted(leaf_ref) = self.leaves_from(key).0[0] else { return true };
+        self.pool.paging.cache_leaf(leaf_ref, OnDamage::Retry).is_some()
+    }
+
+    /// Like `for_each_leaf`, but includes the leaf of the next record. A scan reads that record to learn where it must stop.
+    fn for_each_scanned_leaf(&self, range: ScanRange<'_>, max_records: usize, mut visitor: impl FnMut(&Leaf)) -> usize {
+        let record_count = self.for_each_leaf(range, max_records.saturating_add(1), &mut visitor);
+        let rest = match range {
+            _ if record_count > max_records => return record_count,
+            ScanRange { reverse: true, .. } => ScanRange { from: &[], end: Some(range.from), ..range },
+            ScanRange { end: Some(end), .. } => ScanRange { from: end, end: None, ..range },
+            _ => return record_count,
+        };
+        let mut is_first = true;
+        self.for_each_leaf(rest, 1, |leaf| {
+            if !std::mem::take(&mut is_first) {
+                visitor(leaf);
+            }
+        });
+        record_count
     }
 
     /// Returns the leaves that hold the first `max_records` records at or after the key `from`. Reads no evicted leaf.

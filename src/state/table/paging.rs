@@ -10,7 +10,7 @@ use elsa::sync::FrozenMap;
 
 use super::image::{LeafDecoder, LeafImage};
 use super::inner::{Children, Node};
-use super::leaf::{Leaf, LeafReader, LeafRef, LeafRequest, ResidentLeaf};
+use super::leaf::{Leaf, LeafReader, LeafRef, LeafRequest, OnDamage, ResidentLeaf};
 use super::page::{Key, Page, PageView};
 use super::{FIRST_GENERATION, Table};
 use crate::location::{CorruptionError, Location, PartId};
@@ -70,20 +70,25 @@ impl Paging {
 
     #[cold]
     fn read_cached(&self, leaf_ref: LeafRef) -> &[u8] {
+        self.cache_leaf(leaf_ref, OnDamage::Wait).expect("the read has waited")
+    }
+
+    pub fn cache_leaf(&self, leaf_ref: LeafRef, on_damage: OnDamage) -> Option<&[u8]> {
         let (read_cache, offset) = (self.read_cache.get_or_init(Box::default), leaf_ref.location.offset);
-        read_cache.get(&offset).unwrap_or_else(|| {
+        read_cache.get(&offset).or_else(|| {
             self.read_cache_bytes
                 .fetch_add(CACHED_LEAF_BYTES_MIN.max(leaf_ref.location.len as usize), Ordering::Relaxed);
-            read_cache.insert(offset, self.read(&[leaf_ref]).remove(0))
+            Some(read_cache.insert(offset, self.read(&[leaf_ref], on_damage)?.remove(0)))
         })
     }
 
-    /// Loads `leaves` into the read cache, coalescing adjacent reads.
-    pub fn cache_leaves(&self, leaves: &[LeafRef]) {
-        let read_cache = self.read_cache.get_or_init(Box::default);
-        for (leaf_ref, page) in leaves.iter().zip(self.read(leaves)) {
-            read_cache.insert(leaf_ref.location.offset, page);
+    /// Loads `leaves` into the read cache, coalescing adjacent reads. Returns false while one of them is being repaired.
+    pub fn cache_leaves(&self, leaves: &[LeafRef]) -> bool {
+        let Some(pages) = self.read(leaves, OnDamage::Retry) else { return false };
+        for (leaf_ref, page) in leaves.iter().zip(pages) {
+            self.read_cache.get_or_init(Box::default).insert(leaf_ref.location.offset, page);
         }
+        true
     }
 
     /// Brings the leaf into memory, with a blocking read if it is evicted.
@@ -97,21 +102,15 @@ impl Paging {
         resident
     }
 
-    /// Reads `leaves`, blocking. Callers can neither handle an error nor continue without the records, so this method waits for
-    /// the repair of a damaged leaf. If the repair fails, the process terminates.
-    pub fn read(&self, leaves: &[LeafRef]) -> Vec<Page> {
-        let reader = self.reader.as_deref().expect("a table with evicted leaves has a reader");
-        let repair = |leaf_ref: LeafRef| {
-            let bytes = reader.await_repair(LeafRequest { id: self.id, leaf_ref }).unwrap_or_default();
-            LeafDecoder::default().decode(leaf_ref, &bytes).unwrap_or_else(|error| {
-                reader.on_fatal_damage(&error);
-                panic!("the checkpoint is damaged: {error}");
-            })
+    /// Reads `leaves` with blocking calls. See `LeafRequest::read`.
+    pub fn read(&self, leaves: &[LeafRef], on_damage: OnDamage) -> Option<Vec<Page>> {
+        let read_single = |&leaf_ref: &LeafRef| {
+            let reader = self.reader.as_deref().expect("a table with evicted leaves has a reader");
+            let bytes = LeafRequest { id: self.id, leaf_ref }.read(reader, on_damage)?;
+            Some(LeafDecoder::default().decode(leaf_ref, &bytes).expect("the leaf was verified").0)
         };
-        let read_single = |leaf_ref: &LeafRef| {
-            self.try_read(&[*leaf_ref]).map_or_else(|_| repair(*leaf_ref).0, |mut pages| pages.remove(0))
-        };
-        self.try_read(leaves).unwrap_or_else(|_| leaves.iter().map(read_single).collect())
+        // Try all leaves, so that their repairs run in parallel.
+        self.try_read(leaves).ok().or_else(|| Vec::from_iter(leaves.iter().map(read_single)).into_iter().collect())
     }
 
     fn try_read(&self, leaves: &[LeafRef]) -> Result<Vec<Page>, CorruptionError> {

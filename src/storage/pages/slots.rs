@@ -4,6 +4,7 @@
 //! disk, and a crash at any moment leaves every root intact.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use quorate_base::ports::File;
@@ -11,11 +12,16 @@ use quorate_journal::pages::{Extent, Root, slots_per_file};
 
 use crate::snapshot_files::PageFiles;
 
+/// A hole crosses no multiple of this number of slots, and therefore no end of a file.
+const HOLE_SLOTS_MAX: u32 = 64;
+
 pub struct Slots {
     /// The number of slots in all page files.
     count: u32,
     /// Free slots in descending order, as of the last `refresh`.
     free: Vec<u32>,
+    /// The free slots that this process has returned to the file system. They are not in `free`, and are used last.
+    holes: BTreeSet<u32>,
     /// Slots that are being written or read back.
     pub busy: BTreeSet<u32>,
     /// The roots whose files may exist on disk.
@@ -38,6 +44,7 @@ impl Slots {
         Slots {
             count,
             free: Vec::new(),
+            holes: BTreeSet::new(),
             busy: BTreeSet::new(),
             live_roots: files.roots.iter().map(|(_, root)| Arc::downgrade(root)).collect(),
             roots: files.roots.into_iter().collect(),
@@ -55,18 +62,32 @@ impl Slots {
         for slot in extents.map(|extent| extent.slot).chain(self.busy.iter().copied()) {
             is_used[slot as usize] = true;
         }
-        self.free = (0..self.count).rev().filter(|slot| !is_used[*slot as usize]).collect();
+        self.free =
+            (0..self.count).rev().filter(|slot| !is_used[*slot as usize] && !self.holes.contains(slot)).collect();
+    }
+
+    pub fn live_roots(&self) -> impl Iterator<Item = Arc<Root>> {
+        self.live_roots.iter().filter_map(Weak::upgrade)
+    }
+
+    /// Chooses the next free slots to return to the file system. Spares the `spare_count` slots that will be used first.
+    pub fn next_hole(&mut self, spare_count: usize) -> Option<Range<u32>> {
+        let free = &self.free[..self.free.len().saturating_sub(spare_count)];
+        let run = free.chunk_by(|high, low| *high == low + 1 && !high.is_multiple_of(HOLE_SLOTS_MAX)).next()?;
+        let (slots, count) = (run[run.len() - 1]..run[0] + 1, run.len());
+        self.holes.extend(self.free.drain(..count));
+        Some(slots)
     }
 
     /// The slot that `allocate` will return.
     pub fn next_free(&self) -> u32 {
-        self.free.last().copied().unwrap_or(self.count)
+        self.free.last().or(self.holes.first()).copied().unwrap_or(self.count)
     }
 
     /// Takes the lowest free slot, and marks it as busy.
     pub fn allocate(&mut self) -> u32 {
         let slot = self.next_free();
-        self.count += u32::from(self.free.pop().is_none());
+        self.count += u32::from(self.free.pop().or_else(|| self.holes.pop_first()).is_none());
         assert!(self.busy.insert(slot), "two writes to slot {slot} are in flight");
         slot
     }

@@ -1,19 +1,23 @@
-//! Answers the peers' requests for leaves that are damaged on their disks.
+//! Answers requests for the records of damaged leaves.
 //!
-//! The newest checkpoint is tried first, because that needs no help from the apply stage. The current state is tried next.
+//! The newest checkpoint is tried first, because that needs no help from the apply stage. The current state is tried next, and then
+//! the other checkpoints on this disk. A node therefore also helps while it loads its state, or after that load has failed.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use quorate_base::{Nanos, NodeId};
-use quorate_state::checkpoint::{FoundLeaves, RepairRequest, RepairResponder};
+use quorate_journal::pages::Root;
+use quorate_state::checkpoint::{RepairRequest, RepairResponder, RepairSource};
 
+use super::scan::Scan;
 use crate::checkpointer::Checkpointer;
 use crate::message::{StateRequest, StorageOut};
 use crate::reads::ReadScheduler;
 use crate::stage::Context;
 
-/// Further requests are dropped while this many are unanswered. The peer repeats them.
-const JOBS_MAX: usize = 128;
+/// Further requests of a member are dropped while this many are unanswered. The member repeats them.
+const JOBS_PER_MEMBER_MAX: usize = 64;
 /// Only the oldest requests are worked on. This bounds the memory, because each may read two of the largest leaves.
 const RUNNING_JOBS_MAX: usize = 4;
 
@@ -21,80 +25,138 @@ const RUNNING_JOBS_MAX: usize = 4;
 pub struct RepairServer {
     jobs: BTreeMap<u64, Job>,
     last_job_id: u64,
+    scan: Option<Scan>,
+    /// The responses to this node's own requests. The `Fetcher` drains this list.
+    pub local_responses: Vec<(u64, Vec<u8>)>,
 }
 
 struct Job {
-    peer: NodeId,
-    offset: u64,
+    /// `None` for a request of this node.
+    peer: Option<NodeId>,
+    request_id: u64,
     request: RepairRequest,
-    /// Whether the checkpoint had other records, so that the apply stage was asked.
     has_asked_apply: bool,
-    attempt: Option<Attempt>,
+    /// The checkpoints that remain to be scanned. The last one is next.
+    roots: Vec<Arc<Root>>,
+    phase: Phase,
 }
 
-struct Attempt {
-    responder: RepairResponder,
-    /// `None` if the node has no checkpoint. No leaf is evicted then.
-    reads: Option<ReadScheduler>,
+enum Phase {
+    New,
+    AwaitingApply,
+    AwaitingScan,
+    Scanning(RepairSource),
+    /// There is no scheduler if the node has no checkpoint. No leaf is evicted then.
+    Reading(Box<RepairResponder>, Option<ReadScheduler>),
+    /// The response is empty if this node does not have the records.
+    Done(Vec<u8>),
 }
 
 impl Job {
-    fn start_attempt(&mut self, found: FoundLeaves, checkpointer: &Checkpointer) {
-        let (responder, reads) =
-            (RepairResponder::new(&self.request, found), checkpointer.root.clone().map(ReadScheduler::new));
-        self.attempt = (responder.is_ready() || reads.is_some()).then_some(Attempt { responder, reads });
+    fn read(&mut self, source: RepairSource, root: Option<Arc<Root>>) {
+        self.phase =
+            Phase::Reading(Box::new(RepairResponder::new(&self.request, source)), root.map(ReadScheduler::new));
     }
 
-    /// Returns true if the job has ended.
+    /// Returns true if an attempt has ended.
     fn poll(&mut self, id: u64, cx: &mut Context, checkpointer: &Checkpointer) -> bool {
-        if self.attempt.is_none() && !self.has_asked_apply {
-            self.start_attempt(self.request.find_in_checkpoint(&checkpointer.index), checkpointer);
+        if let Phase::New = self.phase {
+            // The index in memory equals the one on disk, unless it is being built or updated.
+            let is_current = !checkpointer.index.is_merging() && checkpointer.active_index().is_none();
+            let indexed_root = checkpointer.root.as_ref().filter(|_| is_current);
+            self.roots =
+                cx.pages.roots().filter(|root| indexed_root.is_none_or(|other| !Arc::ptr_eq(root, other))).collect();
+            self.read(self.request.find_in_checkpoint(&checkpointer.index), checkpointer.root.clone());
         }
-        if let Some(Attempt { responder, reads }) = &mut self.attempt {
-            reads.iter_mut().for_each(|reads| reads.start_reads(responder, &mut cx.reads));
-            if !responder.is_ready() {
-                return false;
+        let Phase::Reading(responder, reads) = &mut self.phase else { return false };
+        if let Some(reads) = reads.as_mut().filter(|_| !responder.is_ready()) {
+            reads.start_reads(&mut **responder, &mut cx.reads);
+            return false;
+        }
+        self.phase = match responder.response(&self.request) {
+            Some(bytes) => Phase::Done(bytes),
+            None if !std::mem::replace(&mut self.has_asked_apply, true) => {
+                cx.send_to_apply(StateRequest::Find(id, self.request.clone()));
+                Phase::AwaitingApply
             }
-            match responder.response(&self.request) {
-                Some(bytes) => cx.send_to_order(StorageOut::LeafResponse { to: self.peer, offset: self.offset, bytes }),
-                None if self.has_asked_apply => {}
-                None => self.attempt = None,
-            }
-        }
-        if self.attempt.is_none() && !std::mem::replace(&mut self.has_asked_apply, true) {
-            cx.send_to_apply(StateRequest::Find(id, self.request.clone()));
-        }
-        self.attempt.is_some()
+            None if self.roots.is_empty() => Phase::Done(Vec::new()),
+            None => Phase::AwaitingScan,
+        };
+        true
     }
 }
 
 impl RepairServer {
-    pub fn on_request(&mut self, peer: NodeId, offset: u64, request: &[u8]) {
-        let is_new = !self.jobs.values().any(|job| (job.peer, job.offset) == (peer, offset));
-        if let Some(request) = RepairRequest::decode(request).filter(|_| is_new && self.jobs.len() < JOBS_MAX) {
+    pub fn on_request(&mut self, peer: Option<NodeId>, request_id: u64, request: &[u8]) {
+        let mut jobs = self.jobs.values().filter(|job| job.peer == peer);
+        let is_accepted = jobs.clone().count() < JOBS_PER_MEMBER_MAX && jobs.all(|job| job.request_id != request_id);
+        if let Some(request) = RepairRequest::decode(request).filter(|_| is_accepted) {
             self.last_job_id += 1;
-            self.jobs.insert(self.last_job_id, Job { peer, offset, request, has_asked_apply: false, attempt: None });
+            let job = Job { peer, request_id, request, has_asked_apply: false, roots: Vec::new(), phase: Phase::New };
+            self.jobs.insert(self.last_job_id, job);
         }
     }
 
-    pub fn on_found(&mut self, job_id: u64, found: FoundLeaves, checkpointer: &Checkpointer) {
-        if let Some(job) = self.jobs.get_mut(&job_id) {
-            job.start_attempt(found, checkpointer);
-        }
+    /// Handles the apply stage's response. Its leaves are verified, so they may belong to a state that has since been replaced.
+    pub fn on_found(&mut self, job_id: u64, source: RepairSource, checkpointer: &Checkpointer) {
+        self.jobs.get_mut(&job_id).expect("a job waits for the apply stage").read(source, checkpointer.root.clone());
     }
 
-    pub fn on_read(&mut self, read_id: u64, bytes: &[u8]) {
+    pub fn on_read(&mut self, cx: &mut Context, read_id: u64, bytes: &[u8]) {
+        self.scan.iter_mut().for_each(|scan| scan.on_read(cx, read_id, bytes));
         for job in self.jobs.values_mut() {
-            if let Some(Attempt { responder, reads: Some(reads) }) = &mut job.attempt {
-                reads.on_read(responder, read_id, bytes).expect("a responder skips damaged leaves");
+            if let Phase::Reading(responder, Some(reads)) = &mut job.phase {
+                reads
+                    .on_read(&mut **responder, &mut cx.reads, read_id, bytes)
+                    .expect("a responder skips damaged leaves");
             }
         }
     }
 
     /// Returns the time of the next poll.
     pub fn poll(&mut self, cx: &mut Context, checkpointer: &Checkpointer) -> Nanos {
-        let end = self.jobs.keys().nth(RUNNING_JOBS_MAX).copied().unwrap_or(u64::MAX);
-        let ended_count = self.jobs.extract_if(..end, |id, job| job.poll(*id, cx, checkpointer)).count();
-        if ended_count > 0 { cx.now } else { Nanos::MAX }
+        let running_jobs =
+            self.jobs.iter_mut().filter(|(_, job)| !matches!(job.phase, Phase::AwaitingScan | Phase::Scanning(_)));
+        let has_progress =
+            running_jobs.take(RUNNING_JOBS_MAX).fold(false, |any, (id, job)| job.poll(*id, cx, checkpointer) | any);
+        self.jobs.retain(|_, job| {
+            let Phase::Done(bytes) = &mut job.phase else { return true };
+            let (id, bytes) = (job.request_id, std::mem::take(bytes));
+            match job.peer {
+                Some(to) => cx.send_to_order(StorageOut::LeafResponse { to, id, bytes }),
+                None => self.local_responses.push((id, bytes)),
+            }
+            false
+        });
+        let scan_at = self.poll_scan(cx);
+        if has_progress { cx.now } else { scan_at }
+    }
+
+    /// Scans one checkpoint for all jobs that need it.
+    fn poll_scan(&mut self, cx: &mut Context) -> Nanos {
+        if self.scan.is_none() {
+            let mut jobs = self.jobs.values_mut().filter(|job| matches!(job.phase, Phase::AwaitingScan)).peekable();
+            let Some(root) = jobs.peek().and_then(|job| job.roots.last().cloned()) else { return Nanos::MAX };
+            let jobs = jobs.filter(|job| job.roots.last().is_some_and(|other| Arc::ptr_eq(&root, other)));
+            jobs.for_each(|job| job.phase = Phase::Scanning(RepairSource::default()));
+            self.scan = Some(Scan::new(root));
+        }
+        let poll_at = self.scan.as_mut().expect("set above").poll(cx, |leaf| {
+            for job in self.jobs.values_mut() {
+                if let Phase::Scanning(source) = &mut job.phase {
+                    job.request.find_in_scan(leaf, source);
+                }
+            }
+        });
+        poll_at.unwrap_or_else(|| {
+            self.scan = None;
+            for job in self.jobs.values_mut() {
+                if let Phase::Scanning(source) = &mut job.phase {
+                    let (source, root) = (std::mem::take(source), job.roots.pop());
+                    job.read(source, root);
+                }
+            }
+            cx.now
+        })
     }
 }

@@ -51,6 +51,7 @@ impl Harness {
     }
 
     fn confirm_checkpoint(&mut self) -> Arc<Root> {
+        self.order.0.send(StorageIn::Unthrottle); // Time stands still here.
         self.order.0.send(StorageIn::CheckpointConfirmed { is_sole_voter: false });
         let Some(StorageOut::CheckpointSaved { root, .. }) = self.settle().0.pop() else { panic!("not saved") };
         root

@@ -85,7 +85,7 @@ impl Receiver {
 
     pub fn on_read(&mut self, cx: &mut Context, read_id: u64, bytes: &[u8]) {
         if let Some(Transfer { delta, reads: Some(reads), .. }) = &mut self.transfer
-            && let Err(error) = reads.on_read(delta, read_id, bytes)
+            && let Err(error) = reads.on_read(delta, &mut cx.reads, read_id, bytes)
         {
             self.on_error(cx, &error);
         }

@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_base::{Index, Nanos, NodeId};
-use quorate_journal::pages::{Extent, Root};
+use quorate_journal::pages::Root;
 use quorate_state::checkpoint::{CorruptionError, DeltaSender};
 use tracing::Span;
 
 use super::IDLE_TIMEOUT;
-use crate::checkpointer::Checkpointer;
 use crate::message::StorageOut;
 use crate::reads::ReadScheduler;
 use crate::stage::Context;
@@ -22,8 +21,6 @@ const PENDING_PARTS_MAX: usize = 64;
 #[derive(Default)]
 pub struct Senders {
     by_peer: BTreeMap<NodeId, Sender>,
-    /// The extents that have failed a transfer since the last poll.
-    damaged_extents: Vec<Extent>,
 }
 
 /// Produces the parts of a delta for one peer.
@@ -55,16 +52,16 @@ impl Senders {
                 delta.request_part(part);
                 self.by_peer.insert(to, Sender { since, delta, reads: ReadScheduler::new(root), timeout_at, span });
             }
-            Err(error) => self.damaged_extents.extend(report_error(cx, &root, &error)),
+            Err(error) => report_error(cx, &root, &error),
         }
     }
 
     pub fn on_read(&mut self, cx: &mut Context, read_id: u64, bytes: &[u8]) {
-        self.for_each(cx, |_, _, sender| sender.reads.on_read(&mut sender.delta, read_id, bytes));
+        self.for_each(cx, |cx, _, sender| sender.reads.on_read(&mut sender.delta, &mut cx.reads, read_id, bytes));
     }
 
     /// Runs one step of each transfer. Returns the time of the next poll.
-    pub fn poll(&mut self, cx: &mut Context, checkpointer: &mut Checkpointer) -> Nanos {
+    pub fn poll(&mut self, cx: &mut Context) -> Nanos {
         let mut deadline = Nanos::MAX;
         self.by_peer.retain(|_, sender| cx.now < sender.timeout_at);
         self.for_each(cx, |cx, to, sender| {
@@ -79,7 +76,6 @@ impl Senders {
             deadline = deadline.min(if sender.delta.has_work() { cx.now } else { sender.timeout_at });
             Ok(())
         });
-        self.damaged_extents.drain(..).for_each(|extent| _ = checkpointer.on_damaged(extent));
         deadline
     }
 
@@ -91,15 +87,14 @@ impl Senders {
     ) {
         self.by_peer.retain(|to, sender| {
             let Err(error) = action(cx, *to, sender) else { return true };
-            self.damaged_extents.extend(sender.span.in_scope(|| report_error(cx, &sender.reads.root, &error)));
+            sender.span.in_scope(|| report_error(cx, &sender.reads.root, &error));
             false
         });
     }
 }
 
-/// Reports that `root` cannot be sent. Returns the damaged extent, if the error names one.
-fn report_error(cx: &mut Context, root: &Root, error: &CorruptionError) -> Option<Extent> {
+/// Reports that `root` cannot be sent.
+fn report_error(cx: &mut Context, root: &Root, error: &CorruptionError) {
     tracing::error!(index = %root.index, "this checkpoint cannot be read for a peer: {error}");
     cx.send_to_order(StorageOut::CheckpointUnreadable { index: root.index });
-    if let CorruptionError::Checksum { offset } = error { root.extent(offset / root.extent_bytes) } else { None }
 }

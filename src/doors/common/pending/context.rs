@@ -102,6 +102,11 @@ impl<'a> Cx<'a> {
         self.pending.member_changes.push((tag, change));
     }
 
+    /// Makes this node start returning its unused disk space.
+    pub fn defragment(&mut self) {
+        self.pending.wants_defragment = true;
+    }
+
     /// Sends a keep-alive for this session or lease to the leader. The keep-alive may be lost, and the leader responds only to
     /// reject it (see `Door::on_expired`).
     pub fn keep_alive(&mut self, realm: RealmId, id: u64) {

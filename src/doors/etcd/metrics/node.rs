@@ -12,7 +12,7 @@ use crate::realm::Totals;
 
 /// etcd metrics that do not apply to this server. They are exported as 0 so that queries that refer to them still work.
 const ALWAYS_ZERO_METRICS: [(Kind, &str, &str); 3] = [
-    (Kind::Gauge, "etcd_disk_defrag_inflight", "Always 0: there is nothing to defragment."),
+    (Kind::Gauge, "etcd_disk_defrag_inflight", "Always 0: defragmentation blocks no request."),
     (Kind::Gauge, "etcd_debugging_mvcc_pending_events_total", "Always 0: events are not queued."),
     (Kind::Total, "etcd_server_heartbeat_send_failures_total", "Always 0: heartbeats never wait for the disk."),
 ];

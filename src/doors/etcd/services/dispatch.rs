@@ -312,6 +312,7 @@ impl Session {
                 return Ok(());
             }
             Method::Defragment => {
+                cx.defragment();
                 self.respond(cx, stream, |_| {}); // etcd sends no header here.
                 return Ok(());
             }

@@ -13,7 +13,7 @@ use super::{Item, MALFORMED};
 use crate::checkpoint::checkpoint_index::ExtentUsage;
 use crate::checkpoint::index::{self, CHUNK_BYTES, Entry, RecordEncoder};
 use crate::checkpoint::manifest::{HistoryBlock, Manifest};
-use crate::checkpoint::runs::{MergeStep, READ_AHEAD, RunMerger};
+use crate::checkpoint::runs::{MergeStep, READ_AHEAD, RunMerger, RunWriter};
 use crate::checkpoint::stream::Appender;
 use crate::checkpoint::{CheckpointIndex, CorruptionError, PartId, ReadRequest, ReadTag, ReadTask, split_key};
 use crate::snapshot::HISTORY_TABLE;
@@ -62,6 +62,7 @@ pub struct DeltaReceiver {
     /// The running record count and sum of leaf checksums for each table.
     table_totals: BTreeMap<PartId, (u64, u64)>,
     stream: Appender,
+    run: RunWriter,
     encoder: RecordEncoder,
     last_key: Vec<u8>,
     decoder: LeafDecoder,
@@ -100,7 +101,6 @@ impl DeltaReceiver {
         let empty_extents = checkpoint.usage.extents.iter().map(|(number, _)| (*number, 0)).collect();
         DeltaReceiver {
             local: LocalIndex { runs: RunMerger::new(runs), entries: VecDeque::new(), blocks: blocks.clone() },
-            manifest: Manifest { runs: vec![Vec::new()], ..Manifest::default() },
             stream: Appender::new(ExtentUsage::new(checkpoint.usage.extent_bytes, empty_extents), *next_extent),
             ..DeltaReceiver::default()
         }
@@ -140,7 +140,7 @@ impl DeltaReceiver {
                 self.is_waiting_for_read = true;
             } else if self.is_finished {
                 self.finish_chunk();
-                self.stream.close_extent();
+                self.run.finish(&mut self.stream, &mut self.manifest.runs);
                 if self.stream.full_extents.is_empty() {
                     return self.finish();
                 }
@@ -288,7 +288,7 @@ impl DeltaReceiver {
 
     fn finish_chunk(&mut self) {
         if !self.encoder.bytes.is_empty() {
-            self.manifest.runs[0].push(self.stream.append_raw(&self.encoder.bytes));
+            self.run.push(&self.encoder.bytes, &mut self.stream);
             self.encoder.clear();
         }
     }
@@ -301,7 +301,6 @@ impl DeltaReceiver {
         if !matches_sender || !self.table_totals.is_empty() {
             return Err(MISMATCH);
         }
-        self.manifest.runs.retain(|run| !run.is_empty());
         self.manifest.next_extent = self.stream.next_extent;
         Ok(ReceiveStep::Done { manifest: self.manifest.encode(), extents: self.stream.used_extents() })
     }

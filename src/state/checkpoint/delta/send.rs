@@ -153,7 +153,7 @@ impl DeltaSender {
         for run in plan.gaps.chunk_by(|previous, next| previous.0.location.can_coalesce(next.0.location)) {
             let (offset, end) = (run[0].0.location.offset, run[run.len() - 1].0.location.end());
             let tag = ReadTag::Leaves(part_number, first_gap);
-            self.reads.push_back(ReadRequest { offset, len: (end - offset) as usize, tag });
+            self.reads.push_back(ReadRequest { offset, len: (end - offset) as usize, copy_offset: None, tag });
             first_gap += run.len();
             plan.pending_read_count += 1;
         }

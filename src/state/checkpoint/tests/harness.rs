@@ -150,6 +150,7 @@ impl Node {
                 let Ok(changed) = self.saved_tables.collect(&mut self.state) else { break };
                 writer.on_changed(changed);
             }
+            self.disk.serve_reads(&mut writer).unwrap();
             match writer.step(&mut self.checkpoint) {
                 WriteStep::More | WriteStep::Planned(_) => {}
                 WriteStep::Pin(leaves) => {

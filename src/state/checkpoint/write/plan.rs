@@ -4,6 +4,7 @@ use std::ops::Bound;
 
 use super::{CheckpointWriter, Phase, WriteStep};
 use crate::checkpoint::index::Entry;
+use crate::checkpoint::runs::distinct_runs;
 use crate::checkpoint::{ChangedLeaves, CheckpointIndex, FoundLeaves, IndexedLeaf, Location};
 use crate::table::{PrefetchSet, SavedLeaf};
 
@@ -188,7 +189,7 @@ impl CheckpointWriter {
 
     /// Decides which history blocks to write, and whether to rewrite the whole index.
     fn finish_plan(&mut self, checkpoint: &CheckpointIndex) -> WriteStep {
-        let (extent_size, moved_bytes) = (self.stream.usage.extent_bytes, self.plan_cleaning(checkpoint));
+        let (extent_size, mut moved_bytes) = (self.stream.usage.extent_bytes, self.plan_cleaning(checkpoint));
         let mut old_blocks = std::mem::take(&mut self.manifest.blocks).into_iter().peekable();
         let is_damaged = |location| checkpoint.is_damaged(location);
         for (id, block, modified_index) in std::mem::take(&mut self.blocks) {
@@ -203,6 +204,11 @@ impl CheckpointWriter {
                     || self.cleaner_pass.as_ref().is_some_and(|pass| pass.should_move(location, extent_size))
             };
             match unchanged_block {
+                Some(unchanged_block) if block.is_evicted() && must_move(unchanged_block.location) => {
+                    moved_bytes += u64::from(unchanged_block.location.len);
+                    self.block_moves.push(self.manifest.blocks.len());
+                    self.manifest.blocks.push(unchanged_block);
+                }
                 Some(unchanged_block) if must_move(unchanged_block.location) => {
                     self.stream.usage.remove(unchanged_block.location);
                     self.blocks.push_back((id, block, unchanged_block.modified_index));
@@ -215,11 +221,12 @@ impl CheckpointWriter {
 
         // Even a short run of the index keeps an extent in use, so it counts as at least one extent.
         let run_bytes = |run: &Vec<Location>| run.iter().map(|location| u64::from(location.len)).sum::<u64>();
-        let first_run_bytes = self.manifest.runs.first().map_or(0, run_bytes);
-        let later_run_bytes: u64 = self.manifest.runs.iter().skip(1).map(|run| run_bytes(run).max(extent_size)).sum();
+        let run_sizes = Vec::from_iter(distinct_runs(&self.manifest.runs).map(|equal_runs| run_bytes(&equal_runs[0])));
+        let first_run_bytes = run_sizes.first().copied().unwrap_or(0);
+        let later_run_bytes: u64 = run_sizes.iter().skip(1).map(|bytes| extent_size.max(*bytes)).sum();
         let new_run_bytes = ENTRY_BYTES * (self.changes.len() + self.leaves.len() as u64);
         self.is_full_run = later_run_bytes + new_run_bytes.max(extent_size) > first_run_bytes / 4
-            || self.manifest.runs.len() >= RUNS_MAX
+            || run_sizes.len() >= RUNS_MAX
             || self.manifest.index_chunks().any(is_damaged);
         if self.is_full_run {
             self.manifest.runs.drain(..).flatten().for_each(|location| self.stream.usage.remove(location));
@@ -227,6 +234,6 @@ impl CheckpointWriter {
         self.phase = Phase::Leaves;
         let block_bytes: usize = self.blocks.iter().map(|(_, block, _)| block.stored_len()).sum();
         let index_bytes = new_run_bytes + if self.is_full_run { first_run_bytes } else { 0 };
-        WriteStep::Planned((self.leaf_bytes + block_bytes) as u64 + moved_bytes + index_bytes)
+        WriteStep::Planned((self.leaf_bytes + block_bytes) as u64 + moved_bytes + 2 * index_bytes)
     }
 }

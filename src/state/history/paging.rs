@@ -1,0 +1,213 @@
+//! Evicts the oldest blocks of a history, and reads them back with blocking calls.
+//!
+//! An evicted block never becomes resident again. Readers keep it in a small cache, and pause when that cache is full.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use elsa::sync::FrozenMap;
+
+use super::{Block, History};
+use crate::table::{LeafReader, LeafRequest, OnDamage};
+
+/// Readers pause once the cached blocks have this size.
+const READ_CACHE_BYTES_MAX: usize = 4 << 20;
+
+/// The number of blocks that stay cached between the steps of long reads.
+const RECENT_BLOCKS_MAX: usize = 4;
+
+/// The places of a history's blocks in one checkpoint.
+#[derive(Clone)]
+pub struct SavedBlocks {
+    pub(crate) reader: Arc<dyn LeafReader>,
+    /// Each block with the number of its first entry, in order.
+    pub(crate) blocks: Arc<[(u64, LeafRequest)]>,
+    /// The blocks that the history or its views have read last, newest first.
+    pub(crate) recent_blocks: Arc<Mutex<Vec<Arc<Block>>>>,
+}
+
+/// What searches need to know about an evicted block, so that they read only the block in which they end.
+#[derive(Clone)]
+pub(super) struct Summary {
+    /// The first eight bytes of the first and of the last entry's body.
+    prefixes: [Vec<u8>; 2],
+    /// The distance from each entry to its predecessor, or 0.
+    distances: Vec<u32>,
+}
+
+#[derive(Default)]
+pub(super) struct Paging {
+    saved: Option<SavedBlocks>,
+    /// The number of evicted blocks. They are at the front of the history.
+    evicted_count: usize,
+    evicted_bytes: u64,
+    /// Blocks that were read back, keyed by their first entry.
+    read_cache: OnceLock<Box<FrozenMap<u64, Arc<Block>>>>,
+    read_cache_bytes: AtomicUsize,
+}
+
+impl Block {
+    #[inline]
+    pub(crate) fn is_evicted(&self) -> bool {
+        self.summary.is_some()
+    }
+
+    /// The bodies of the first and the last entry. An evicted block knows only their first eight bytes.
+    pub(super) fn first_and_last(&self) -> [&[u8]; 2] {
+        match &self.summary {
+            Some(summary) => summary.prefixes.each_ref().map(Vec::as_slice),
+            None => [0, self.ends.len() - 1].map(|index| self.entry(index).body),
+        }
+    }
+
+    fn distance_to_predecessor(&self, index: usize) -> u32 {
+        if let Some(summary) = &self.summary {
+            return summary.distances[index];
+        }
+        // A predecessor whose distance does not fit has long been dropped.
+        let entry = self.entry(index);
+        entry.previous.and_then(|previous| u32::try_from(entry.number - previous).ok()).unwrap_or(0)
+    }
+}
+
+impl Paging {
+    pub fn for_view(&self) -> Paging {
+        Paging { saved: self.saved.clone(), read_cache: OnceLock::new(), read_cache_bytes: 0.into(), ..*self }
+    }
+
+    /// Returns `None` unless the checkpoint has all entries of the block.
+    fn locate(&self, block: &Block) -> Option<(&dyn LeafReader, LeafRequest)> {
+        let SavedBlocks { reader, blocks, .. } = self.saved.as_ref()?;
+        let (_, request) = blocks[blocks.binary_search_by_key(&block.first, |(first, _)| *first).ok()?];
+        (request.leaf_ref.records as usize == block.ends.len()).then_some((&**reader, request))
+    }
+
+    /// Reads an evicted block. See `LeafRequest::read`.
+    pub fn read(&self, block: &Block, on_damage: OnDamage) -> Option<Block> {
+        let (reader, request) = self.locate(block).expect("an evicted block is in the checkpoint");
+        let mut bytes = request.read(reader, on_damage)?;
+        bytes.drain(..block.ends.as_flattened().len());
+        Some(Block { first: block.first, ends: block.ends.clone(), bytes, ..Block::default() })
+    }
+
+    /// Returns the block with its entries.
+    #[inline]
+    pub fn load<'a>(&'a self, block: &'a Block) -> &'a Block {
+        if block.is_evicted() { self.cache(block, OnDamage::Wait).expect("the read has waited") } else { block }
+    }
+
+    #[cold]
+    fn cache(&self, block: &Block, on_damage: OnDamage) -> Option<&Block> {
+        let read_cache = self.read_cache.get_or_init(Box::default);
+        read_cache.get(&block.first).or_else(|| {
+            self.read_cache_bytes.fetch_add(block.stored_len(), Ordering::Relaxed);
+            let saved = self.saved.as_ref().expect("an evicted block is in the checkpoint");
+            let lock = || saved.recent_blocks.lock().expect("no holder of this lock can panic");
+            let recent_block = lock().extract_if(.., |other| other.first == block.first).next();
+            let block = recent_block.or_else(|| self.read(block, on_damage).map(Arc::new))?;
+            let mut recent_blocks = lock();
+            recent_blocks.insert(0, block.clone());
+            recent_blocks.truncate(RECENT_BLOCKS_MAX);
+            Some(read_cache.insert(block.first, block))
+        })
+    }
+
+    fn clear_read_cache(&mut self) {
+        self.read_cache.take();
+        *self.read_cache_bytes.get_mut() = 0;
+    }
+
+    pub fn on_dropped(&mut self, block: &Block) {
+        if block.is_evicted() {
+            self.evicted_count -= 1;
+            self.evicted_bytes -= block.entry_bytes() as u64;
+            self.clear_read_cache();
+        }
+    }
+}
+
+impl History {
+    /// Sets the checkpoint from which evicted blocks are read.
+    pub fn attach(&mut self, saved: SavedBlocks) {
+        self.paging.saved = Some(saved);
+    }
+
+    pub fn evicted_bytes(&self) -> u64 {
+        self.paging.evicted_bytes
+    }
+
+    pub fn resident_bytes(&self) -> u64 {
+        self.bytes - self.paging.evicted_bytes
+    }
+
+    /// Evicts the oldest resident block. Returns false if it is the last block, or if the checkpoint does not have it.
+    pub fn evict(&mut self) -> bool {
+        self.blocks.get(self.paging.evicted_count).is_some_and(|block| self.paging.locate(block).is_some())
+            && self.evict_oldest()
+    }
+
+    /// Like `evict`, for a caller that knows that the block is on disk.
+    pub(crate) fn evict_oldest(&mut self) -> bool {
+        if self.paging.evicted_count + 1 >= self.blocks.len() {
+            return false;
+        }
+        let block = &mut self.blocks[self.paging.evicted_count];
+        self.paging.evicted_count += 1;
+        self.paging.evicted_bytes += block.entry_bytes() as u64;
+        if !block.is_unique() {
+            self.superseded_bytes += block.bytes.capacity() as u64;
+        }
+        let prefixes = block.first_and_last().map(|body| body[..body.len().min(8)].to_vec());
+        let distances = (0..block.ends.len()).map(|index| block.distance_to_predecessor(index)).collect();
+        let (summary, ends) = (Some(Box::new(Summary { prefixes, distances })), block.ends.clone());
+        *block = Block { ends, bytes: Vec::new(), lifecycle_entries: None, summary, ..**block }.into();
+        true
+    }
+
+    fn block_of(&self, number: u64) -> Option<&Block> {
+        Some(&self.blocks[self.block_index(number)?])
+    }
+
+    pub(crate) fn resident_block(&self, number: u64) -> Option<&Block> {
+        self.block_of(number).filter(|block| !block.is_evicted())
+    }
+
+    pub(super) fn predecessor(&self, number: u64) -> Option<u64> {
+        let block = self.block_of(number)?;
+        let distance = block.distance_to_predecessor((number - block.first) as usize);
+        (distance > 0).then(|| number - u64::from(distance))
+    }
+
+    /// The first eight bytes of the newest evicted entry's body.
+    pub fn last_evicted_prefix(&self) -> Option<&[u8]> {
+        Some(self.blocks[self.paging.evicted_count.checked_sub(1)?].first_and_last()[1])
+    }
+
+    /// If entry `number` is evicted, returns the number of entries from there to the end of its block.
+    pub fn evicted_run_len(&self, number: u64) -> Option<usize> {
+        self.block_of(number).filter(|block| block.is_evicted()).map(|block| (block.end() - number) as usize)
+    }
+
+    /// Loads entry `number` into the read cache if it is evicted. Returns false while its block is being repaired.
+    #[must_use]
+    pub fn cache_entry(&self, number: u64) -> bool {
+        self.block_of(number)
+            .is_none_or(|block| !block.is_evicted() || self.paging.cache(block, OnDamage::Retry).is_some())
+    }
+
+    /// See `Table::should_pause`.
+    #[inline]
+    pub fn should_pause(&self) -> bool {
+        self.paging.read_cache_bytes.load(Ordering::Relaxed) >= READ_CACHE_BYTES_MAX
+    }
+
+    /// See `Table::trim_read_cache`.
+    #[inline]
+    pub fn trim_read_cache(&mut self) -> bool {
+        let is_full = self.should_pause();
+        if is_full {
+            self.paging.clear_read_cache();
+        }
+        is_full
+    }
+}

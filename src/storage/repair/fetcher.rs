@@ -1,0 +1,190 @@
+//! Repairs a damaged range of any checkpoint for its reader.
+//!
+//! The checkpoint's index names the leaves and history blocks in the range. The fetcher requests each damaged one from all members,
+//! including this node. Equal records have equal bytes on all nodes, so a response simply replaces the damaged bytes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use quorate_base::{Nanos, NodeId};
+use quorate_journal::pages::Root;
+use quorate_state::checkpoint::IndexedLeaf;
+use quorate_state::table::LeafRequest;
+
+use super::scan::Scan;
+use super::{RETRY_INTERVAL, RepairServer};
+use crate::message::StorageOut;
+use crate::reads::DamagedRange;
+use crate::stage::Context;
+
+/// The maximum number of unanswered requests for ranges. Requests for single leaves are exempt, because clients may wait for them.
+const PENDING_REQUESTS_MAX: usize = 32;
+
+#[derive(Default)]
+pub struct Fetcher {
+    /// The repairs in progress, keyed by their read ids.
+    jobs: BTreeMap<u64, Job>,
+    /// The scan in progress, and the ids of the jobs that it serves.
+    scan: Option<(Scan, Vec<u64>)>,
+    last_request_id: u64,
+    /// When a leaf last arrived. No job times out while others make progress.
+    progress_at: Nanos,
+    /// The leaves that other threads wait for, keyed by their read ids.
+    reported_leaves: BTreeMap<u64, LeafRequest>,
+    /// When to drop the failures that no thread has collected. A later reader gets a new attempt.
+    forget_failures_at: Option<Nanos>,
+}
+
+struct Job {
+    range: DamagedRange,
+    /// When the damaged leaves became known. `None` until then.
+    located_at: Option<Nanos>,
+    /// The damaged leaves, keyed by the ids of their requests.
+    requests: BTreeMap<u64, Request>,
+}
+
+struct Request {
+    leaf: IndexedLeaf,
+    send_at: Nanos,
+    /// The members that do not have these records. `None` is this node.
+    denials: BTreeSet<Option<NodeId>>,
+}
+
+impl DamagedRange {
+    fn bytes_of(&mut self, leaf: LeafRequest) -> Option<&mut [u8]> {
+        let start = usize::try_from(leaf.offset().checked_sub(self.offset)?).ok()?;
+        self.bytes.get_mut(start..)?.get_mut(..leaf.leaf_ref.location.len as usize)
+    }
+}
+
+impl Fetcher {
+    /// Starts a repair for a reader on another thread.
+    pub fn on_reported(&mut self, cx: &mut Context, root: Arc<Root>, leaf: LeafRequest) {
+        let bytes = vec![0; leaf.leaf_ref.location.len as usize];
+        self.reported_leaves
+            .insert(cx.reads.repair(DamagedRange { root, offset: leaf.offset(), bytes, leaf: None }), leaf);
+    }
+
+    pub fn on_read(&mut self, cx: &mut Context, read_id: u64, bytes: &[u8]) {
+        self.scan.iter_mut().for_each(|(scan, _)| scan.on_read(cx, read_id, bytes));
+        if let Some(leaf) = self.reported_leaves.remove(&read_id) {
+            cx.config.volume.damage().end_report(leaf, leaf.is_intact(bytes));
+            self.forget_failures_at = Some(cx.now.plus(Nanos::from_millis(1_000)));
+        }
+    }
+
+    /// Handles a member's response. `bytes` is empty if that member does not have the records.
+    pub fn on_response(&mut self, cx: &mut Context, from: Option<NodeId>, request_id: u64, bytes: Vec<u8>) {
+        let Some(job) = self.jobs.values_mut().find(|job| job.requests.contains_key(&request_id)) else { return };
+        let request = job.requests.get_mut(&request_id).expect("found above");
+        let leaf = request.leaf.leaf_request();
+        if !leaf.is_intact(&bytes) {
+            request.denials.insert(from);
+            return;
+        }
+        job.requests.remove(&request_id);
+        job.range.bytes_of(leaf).expect("the leaf is in the range").copy_from_slice(&bytes);
+        self.progress_at = cx.now;
+        if let Some(suppressed) = cx.throttle("repaired") {
+            tracing::info!(from = from.map(|id| id.0), suppressed, "a damaged page was repaired");
+        }
+        cx.config.volume.checkpoints.repaired_leaves.add(1);
+        cx.config.volume.damage().add_repaired(leaf, bytes);
+    }
+
+    /// Does a bounded amount of work, and returns the time of the next poll. While `is_loading`, the node has nothing to serve, so
+    /// it waits for a peer to connect before it gives up.
+    pub fn poll(&mut self, cx: &mut Context, server: &mut RepairServer, is_loading: bool) -> Nanos {
+        for (id, range) in std::mem::take(&mut cx.reads.repairs) {
+            let leaf = range.leaf.clone();
+            self.jobs.insert(id, Job { range, located_at: leaf.as_ref().map(|_| cx.now), requests: BTreeMap::new() });
+            leaf.into_iter().for_each(|leaf| self.add_request(cx, id, leaf));
+        }
+        for (request_id, bytes) in std::mem::take(&mut server.local_responses) {
+            self.on_response(cx, None, request_id, bytes);
+        }
+        if self.forget_failures_at.take_if(|time| *time <= cx.now).is_some() {
+            cx.config.volume.damage().failed.clear();
+        }
+        if self.jobs.is_empty() {
+            return self.forget_failures_at.unwrap_or(Nanos::MAX);
+        }
+        let (scan_at, peer_count) = (self.poll_scan(cx), cx.config.volume.peer_count.read());
+        if is_loading && peer_count > 0 && cx.config.volume.connected_peer_count.read() == 0 {
+            self.progress_at = cx.now;
+        }
+        let (now, timeout) = (cx.now, cx.config.limits.repair_timeout);
+        let has_ended = |_: &u64, job: &mut Job| {
+            job.requests.retain(|_, request| request.denials.len() as u64 <= peer_count);
+            job.located_at.is_some_and(|time| job.requests.is_empty() || now > time.max(self.progress_at).plus(timeout))
+        };
+        self.jobs.extract_if(.., has_ended).for_each(|(id, job)| cx.reads.complete(id, job.range.bytes));
+        self.send_requests(cx, server);
+        scan_at.min(now.plus(RETRY_INTERVAL))
+    }
+
+    /// Looks for the damaged leaves of the new jobs. One scan serves all jobs of a checkpoint.
+    fn poll_scan(&mut self, cx: &mut Context) -> Nanos {
+        let new_jobs = self.jobs.iter().filter(|(_, job)| job.located_at.is_none());
+        let Some((_, Job { range: DamagedRange { root, .. }, .. })) = new_jobs.clone().next() else {
+            return Nanos::MAX;
+        };
+        let (mut scan, ids) = self.scan.take().unwrap_or_else(|| {
+            let ids = new_jobs.filter(|(_, job)| Arc::ptr_eq(&job.range.root, root)).map(|(id, _)| *id);
+            (Scan::new(root.clone()), ids.collect())
+        });
+        let (mut jobs, mut found) =
+            (Vec::from_iter(self.jobs.iter_mut().filter(|(id, _)| ids.contains(id))), Vec::new());
+        let poll_at = scan.poll(cx, |leaf| {
+            let request = leaf.leaf_request();
+            for (id, job) in &mut jobs {
+                if job.range.bytes_of(request).is_some_and(|bytes| !request.is_intact(bytes)) {
+                    found.push((**id, leaf.clone()));
+                }
+            }
+        });
+        match poll_at {
+            Some(_) => self.scan = Some((scan, ids)),
+            None => jobs.iter_mut().for_each(|(_, job)| job.located_at = Some(cx.now)),
+        }
+        found.into_iter().for_each(|(id, leaf)| self.add_request(cx, id, leaf));
+        poll_at.unwrap_or(cx.now)
+    }
+
+    fn add_request(&mut self, cx: &mut Context, job_id: u64, leaf: IndexedLeaf) {
+        let (job, request) = (self.jobs.get_mut(&job_id).expect("the job is in progress"), leaf.leaf_request());
+        if job.range.leaf.is_none() {
+            cx.reads.on_damage(&job.range.root, leaf.offset(), request.leaf_ref.location.len as usize);
+        }
+        if let Some(bytes) = cx.config.volume.damage().find_repaired(request) {
+            return job.range.bytes_of(request).expect("the leaf is in the range").copy_from_slice(&bytes);
+        }
+        if let Some(suppressed) = cx.throttle("damaged page") {
+            let key = leaf.first_key().escape_ascii().take(200).map(char::from).collect::<String>();
+            let message = "the page that begins with this key is damaged; requesting it from the peers. Check the disk";
+            tracing::error!(key, suppressed, "{message}");
+        }
+        self.last_request_id += 1;
+        job.requests.insert(self.last_request_id, Request { leaf, send_at: cx.now, denials: BTreeSet::new() });
+    }
+
+    fn send_requests(&mut self, cx: &mut Context, server: &mut RepairServer) {
+        let mut pending_count = 0;
+        for job in self.jobs.values_mut() {
+            let limit = if job.range.leaf.is_some() { 1 } else { PENDING_REQUESTS_MAX.saturating_sub(pending_count) };
+            pending_count += if job.range.leaf.is_some() { 0 } else { job.requests.len() };
+            // Back off, because each request may make a peer scan its checkpoints.
+            let age = job.located_at.map_or(Nanos(0), |time| cx.now.since(time.max(self.progress_at)));
+            for (&id, request) in job.requests.iter_mut().take(limit) {
+                if request.send_at <= cx.now {
+                    request.send_at = cx.now.plus(RETRY_INTERVAL.max(Nanos(age.0 / 2)));
+                    let bytes = request.leaf.repair_request();
+                    if !request.denials.contains(&None) {
+                        server.on_request(None, id, &bytes);
+                    }
+                    cx.send_to_order(StorageOut::LeafRequest { id, request: bytes });
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Tests of the promises of storage: damage stays local, memory stays within the budget, and disk space comes back.
+
+use std::fs;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::time::Duration;
+
+use quorate_client::Client;
+use quorate_realms::kv::ops::{Delete, Range};
+use testkit::etcd::{EtcdClient, RANGE, encode_pair};
+use testkit::{Cluster, Node, Server, poll_until, quorate, temp_dir, wait_until};
+
+use crate::checkpoints::{checkpoint_counter, make_checkpoint};
+
+fn value(key: u32, bytes: usize) -> Vec<u8> {
+    format!("<value {key:08}>").repeat(bytes / 16).into_bytes()
+}
+
+fn write_values(client: &mut Client, key_count: u32, bytes: usize) {
+    (0..key_count).for_each(|key| _ = client.put(&key.to_be_bytes(), &value(key, bytes)).unwrap());
+}
+
+fn check_values(node: &Node, key_count: u32, bytes: usize) {
+    let mut client = node.client();
+    for key in 0..key_count {
+        assert!(client.get(&key.to_be_bytes()).unwrap().unwrap().value == value(key, bytes), "key {key}");
+    }
+}
+
+/// Flips bits in every copy of these keys' values in the first page file. The values must have more than 512 bytes.
+fn damage_values(node: &Node, keys: &[u32]) {
+    let path = node.data.join("pages-00000");
+    let (bytes, file) = (fs::read(&path).unwrap(), fs::File::options().write(true).open(&path).unwrap());
+    for needle in keys.iter().map(|key| value(*key, 48)) {
+        let offsets = (0..bytes.len())
+            .step_by(512)
+            .filter(|offset| needle.windows(32).any(|part| bytes[*offset..].starts_with(part)));
+        let damaged_offsets =
+            offsets.inspect(|offset| file.write_all_at(&[bytes[*offset] ^ 1], *offset as u64).unwrap());
+        assert!(damaged_offsets.count() > 0);
+    }
+}
+
+fn call_etcd(node: &Node, path: &str, request: &[u8]) -> Vec<u8> {
+    EtcdClient::connect(node.address("etcd"), None).unwrap().call(path, request).unwrap()
+}
+
+/// Makes the node drop the log that it has now.
+fn recycle_log(node: &Node) {
+    let last_index = node.status()["last"].as_u64();
+    call_etcd(node, "/etcdserverpb.Maintenance/Defragment", &[]);
+    wait_until("the log is recycled", || node.status()["base"].as_u64() > last_index);
+}
+
+fn directory_mb(node: &Node) -> u64 {
+    let files = fs::read_dir(&node.data).unwrap().filter_map(|file| file.ok()?.metadata().ok());
+    files.map(|file| file.blocks() * 512).sum::<u64>() / 1_000_000
+}
+
+#[test]
+fn stopped_members_repair_each_other() {
+    let cluster = Cluster::start_with(quorate(&[]), &["--disk", "600M"]);
+    write_values(&mut cluster.node(1).client(), 200, 1024);
+    cluster.nodes().iter().for_each(recycle_log);
+    cluster.kill(&[1, 2, 3]);
+    for (id, keys) in [(1, [10, 20]), (2, [20, 30]), (3, [30, 10])] {
+        damage_values(&cluster.node(id), &keys);
+    }
+    cluster.restart_and_wait(&[1, 2, 3]);
+    for node in cluster.nodes() {
+        check_values(&node, 200, 1024);
+        assert_eq!(["repaired_leaves", "received_bytes"].map(|name| checkpoint_counter(&node, name)), [2, 0]);
+    }
+}
+
+#[test]
+#[ignore = "slow: writes a state of 125 MiB"]
+fn long_reads_and_transfers_repair_the_leaves_that_they_need() {
+    let cluster = Cluster::start_with(quorate(&[]), &["--disk", "3G", "--memory", "128M", "--cores", "1"]);
+    let (leader, absent_id) = (cluster.node(cluster.leader()), cluster.follower());
+    let follower = cluster.node(6 - leader.id - absent_id);
+    cluster.kill(&[absent_id]);
+    write_values(&mut leader.client(), 2000, 64 << 10);
+    make_checkpoint(&leader, &follower);
+    for (path, request, keys) in [
+        (RANGE, encode_pair(&160u32.to_be_bytes(), &205u32.to_be_bytes()), [200]),
+        ("/etcdserverpb.Maintenance/HashKV", Vec::new(), [400]),
+    ] {
+        let repaired_count = checkpoint_counter(&follower, "repaired_leaves");
+        damage_values(&follower, &keys);
+        call_etcd(&follower, path, &request);
+        assert_eq!(checkpoint_counter(&follower, "repaired_leaves"), repaired_count + 1, "{path}");
+    }
+
+    damage_values(&leader, &[500, 700, 900, 1100, 1300]);
+    damage_values(&follower, &[600, 800]);
+    cluster.restart_and_wait(&[absent_id]);
+    check_values(&cluster.node(absent_id), 2000, 64 << 10);
+    let received_mib = checkpoint_counter(&cluster.node(absent_id), "received_bytes") >> 20;
+    assert!((1..140).contains(&received_mib), "{received_mib} MiB");
+    assert!(cluster.nodes().iter().all(|node| !node.log().contains("starting again")));
+}
+
+#[test]
+#[ignore = "slow: writes a state of 400 MiB"]
+fn deletions_keep_the_memory_budget_and_free_the_disk() {
+    let dir = temp_dir();
+    let mut server = Server::new(&dir.join("node"));
+    server.set("memory", "160M").set("kv-auto-compact", false).start();
+    let mut client = server.client();
+    write_values(&mut client, 6400, 64 << 10);
+    let revision = client.put(b"other", b"").unwrap();
+    for first in (0..6400u32).step_by(100) {
+        let [key, end] = [first, first + 100].map(|key| key.to_be_bytes().to_vec());
+        client.delete_range(Delete { key, end, ..Delete::default() }).unwrap();
+    }
+    for _ in 0..2 {
+        for key in (0..6400u32).step_by(7) {
+            let range = Range { key: key.to_be_bytes().to_vec(), revision, ..Range::default() };
+            assert!(client.range(range).unwrap().kvs[0].value == value(key, 64 << 10), "key {key}");
+        }
+        let peak_mib = server.memory_kib("VmHWM") >> 10;
+        assert!(peak_mib <= 184, "{peak_mib} MiB were resident");
+        server.kill();
+        server.start();
+        client = server.client();
+    }
+
+    assert!(directory_mb(&server) > 400);
+    let revision = client.put(b"other", b"").unwrap();
+    client.compact(revision).unwrap();
+    let has_shrunk = poll_until(Duration::from_secs(60), || (directory_mb(&server) < 300).then_some(()));
+    assert!(has_shrunk.is_some(), "{} MB", directory_mb(&server));
+    server.kill();
+    server.start();
+    write_values(&mut server.client(), 2000, 64 << 10);
+    check_values(&server, 2000, 64 << 10);
+}
+
+#[test]
+#[ignore = "slow: writes a state of 250 MiB"]
+fn a_follower_that_cannot_write_checkpoints_keeps_the_memory_budget() {
+    let cluster = Cluster::start_with(quorate(&[]), &["--memory", "128M"]);
+    let (leader, follower) = (cluster.node(cluster.leader()), cluster.node(cluster.follower()));
+    // Unlike a full disk, this obstacle lets the log grow.
+    let obstacle = follower.data.join("pages-00000");
+    fs::create_dir(&obstacle).unwrap();
+    write_values(&mut leader.client(), 4000, 64 << 10);
+    follower.await_log("applies no writes until a checkpoint succeeds");
+    fs::remove_dir(&obstacle).unwrap();
+    wait_until("the follower catches up", || follower.status()["applied"] == leader.status()["applied"]);
+    check_values(&follower, 4000, 64 << 10);
+    let peak_mib = follower.memory_kib("VmHWM") >> 10;
+    assert!(peak_mib <= 147, "{peak_mib} MiB were resident");
+}
