@@ -258,7 +258,9 @@ impl Table {
             self.put_at(path, key, value);
             return;
         };
-        let old_value = page::value_mut(self.root.page_mut(path, &mut self.pool), slot);
+        let page = self.root.page_mut(path, &mut self.pool);
+        let (from, to) = PageView(page).value_range(slot);
+        let old_value = &mut page_pool::make_mut(page)[from..to];
         build(Some(old_value), value);
         if old_value.len() != value.len() {
             self.put_at(path, key, value);

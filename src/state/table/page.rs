@@ -230,7 +230,7 @@ impl<'a> PageView<'a> {
 
     /// The start and end of the value in the page.
     #[inline]
-    fn value_range(&self, index: usize) -> (usize, usize) {
+    pub fn value_range(&self, index: usize) -> (usize, usize) {
         let (start, tail) = self.key_tail(&self.slots()[index]);
         let from = start + LEN_BYTES + tail.len();
         match u16_at(self.0, start) {
@@ -306,13 +306,6 @@ pub(super) type Split = Vec<(Vec<u8>, Page)>;
 
 pub(super) fn empty() -> Page {
     Arc::from([0u8; HEADER_BYTES].as_slice())
-}
-
-/// Returns the value at `index`, to be overwritten. Copies the page first if a view shares it.
-#[inline]
-pub(super) fn value_mut(page: &mut Page, index: usize) -> &mut [u8] {
-    let (from, to) = PageView(page).value_range(index);
-    &mut make_mut(page)[from..to]
 }
 
 /// Writes a record at the `position` that `find` returned.
