@@ -331,6 +331,28 @@ pub trait PageReader: Send + Sync {
     /// whole checkpoint first, and can fall back to an older checkpoint or to a peer. If this call returns, the caller
     /// must stop the node.
     fn restart(&self, reason: &str);
+    /// Creates a file that disappears when it is dropped or the process ends.
+    fn create_temp_file(&self) -> Option<Arc<dyn TempFile>>;
+}
+
+/// Holds data that does not fit into memory and need not be durable. The calls block.
+pub trait TempFile: Send + Sync {
+    /// Returns the offset of the bytes, or `None` if the write has failed.
+    fn append(&self, bytes: &[u8]) -> Option<u64>;
+    fn read(&self, offset: u64, len: usize) -> Option<Vec<u8>>;
+}
+
+/// A file in memory, for tests and simulations.
+impl TempFile for std::sync::Mutex<Vec<u8>> {
+    fn append(&self, bytes: &[u8]) -> Option<u64> {
+        let mut content = self.lock().ok()?;
+        content.extend_from_slice(bytes);
+        Some((content.len() - bytes.len()) as u64)
+    }
+
+    fn read(&self, offset: u64, len: usize) -> Option<Vec<u8>> {
+        Some(self.lock().ok()?.get(offset as usize..)?.get(..len)?.to_vec())
+    }
 }
 
 /// The result of a turn of a stage, or of all stages of an event loop.

@@ -487,7 +487,7 @@ impl Edge {
             self.reads.has_unsent_local_read = false;
         }
         // The apply stage takes no reads while it loads a checkpoint. That must not hold back the keep-alives.
-        if pending.command_count > 0 && !self.reads.has_unsent_local_read {
+        if pending.command_count > 0 && !self.reads.has_unsent_local_read && self.reads.write_deadline.is_none() {
             if self.channels.to_order.free_slots() == 0 {
                 return;
             }

@@ -82,14 +82,13 @@ const KERNEL_RESERVE_CORES_MIN: usize = 16;
 
 /// Returns the loops for a node that may use `cores` of the CPUs in `topology`. The loops of the edges come first.
 ///
-/// With one core, or several nodes on one host, everything runs in one loop without cross-thread hand-offs. With two or more
-/// cores, the edges get their own loops. The number of edges grows with the cores, because parsing and system calls are most of
-/// the work, while ordering needs only one thread.
+/// With one core, or several nodes on one host, everything runs in one loop without cross-thread hand-offs. With two or three
+/// cores, edges share loops with other stages, so that reads can use two cores. The number of edges then grows with the cores,
+/// because parsing and system calls are most of the work, while ordering needs only one thread.
 pub fn layout(cores: usize, topology: &Topology, pin: PinPolicy) -> Vec<LoopSpec> {
     use Stage::*;
     let mut edge_count = match cores {
-        0 | 1 => 0,
-        2 => 1,
+        0..=2 => 0,
         3..ORDER_THREAD_CORES_MIN => cores - 2,
         ORDER_THREAD_CORES_MIN..KERNEL_RESERVE_CORES_MIN => cores - 3,
         _ => (cores - 6).min(EDGES_MAX),
@@ -97,8 +96,8 @@ pub fn layout(cores: usize, topology: &Topology, pin: PinPolicy) -> Vec<LoopSpec
     // The number is the position of the thread's CPU in `cpus_by_preference`.
     let serial_threads = match cores {
         0 | 1 => vec![("node", vec![Edge, Order, Store, Peer, Apply, Storage], 0)],
-        2 => vec![("core", vec![Order, Store, Peer, Apply, Storage], 0)],
-        3 => vec![("order", vec![Order, Store, Peer], 1), ("apply", vec![Apply, Storage], 0)],
+        2 => vec![("order", vec![Edge, Order, Store, Peer], 1), ("apply", vec![Edge, Apply, Storage], 0)],
+        3 => vec![("order", vec![Edge, Order, Store, Peer], 1), ("apply", vec![Apply, Storage], 0)],
         STORAGE_THREAD_CORES_MIN..ORDER_THREAD_CORES_MIN => {
             vec![("order", vec![Order, Store, Peer], 1), ("apply", vec![Apply], 0)]
         }
@@ -147,10 +146,20 @@ pub fn edge_count(loops: &[LoopSpec]) -> usize {
     loops.iter().filter(|spec| spec.runs(Stage::Edge)).count()
 }
 
+/// Keeps only the first `count` edges.
+pub fn truncate_edges(loops: &mut Vec<LoopSpec>, count: usize) {
+    loops.iter_mut().skip(count).for_each(|spec| spec.stages.retain(|stage| *stage != Stage::Edge));
+    loops.retain(|spec| !spec.stages.is_empty());
+}
+
 /// Describes the threads in one line, such as "2 edges on CPUs 2 3, order on CPU 1, apply on CPU 0".
 pub fn describe(loops: &[LoopSpec]) -> String {
     let describe_group = |group: &[LoopSpec]| {
-        let name = if group[0].stages == [Stage::Edge] { "edge" } else { &group[0].name };
+        let name = match group[0].stages[..] {
+            [Stage::Edge] => "edge",
+            [Stage::Edge, ..] if loops.len() > 1 => &format!("edge and {}", group[0].name),
+            _ => &group[0].name,
+        };
         let cpus = Vec::from_iter(group.iter().filter_map(|spec| Some(spec.cpu?.to_string()))).join(" ");
         match (group.len(), cpus.is_empty()) {
             (1, true) => name.to_owned(),

@@ -8,6 +8,7 @@ pub mod activity;
 mod auth;
 mod auto_compaction;
 mod changes;
+mod compaction;
 mod current_keys;
 mod execution;
 mod follow;
@@ -51,7 +52,7 @@ pub use current_keys::CurrentKeys;
 pub use follow::put_change;
 use guarded_put::GuardedPut;
 pub use import::KvImporter;
-use maintenance::{Maintenance, Retention, alarm};
+use maintenance::{Maintenance, Retention};
 use move_state::{MOVE, MoveState};
 use quorate_base::{Nanos, work};
 use quorate_protocol::fast_path;
@@ -80,11 +81,6 @@ const FREES_PER_STEP: usize = 250;
 /// The maximum number of `COMPACT_STEP` commands that are proposed but not yet applied. Several are allowed, so that one can be
 /// applied while the next is being replicated.
 const COMPACT_STEPS_MAX: u32 = 4;
-/// Even when disk space is short, the history may grow to this size.
-const HISTORY_BYTES_MIN: u64 = 2 << 20;
-/// Automatic compaction keeps the history below this size, unless the keys themselves are larger. The checkpoints and the log grow
-/// with the history, and together take more than five times this size.
-const SMALL_STATE_HISTORY_BYTES: u64 = 256 << 20;
 /// The maximum size of the history in bytes, until a `SET_BUDGET` command changes it.
 pub const BUDGET_DEFAULT: u64 = 512 << 20;
 
@@ -152,6 +148,8 @@ struct LeaderState {
     proposed_compaction: u64,
     /// The number of `COMPACT_STEP` commands that are proposed but not yet applied.
     pending_compact_steps: u32,
+    /// A large last revision, and the time at which to free it.
+    large_revision: Option<(u64, Nanos)>,
 }
 
 impl Default for LeaderState {
@@ -161,6 +159,7 @@ impl Default for LeaderState {
             history_space_bytes: u64::MAX,
             proposed_compaction: 0,
             pending_compact_steps: 0,
+            large_revision: None,
         }
     }
 }
@@ -231,30 +230,6 @@ impl Kv {
         (self.store.history_bytes(), self.history_bytes_max)
     }
 
-    fn compact(&mut self, revision: u64) -> Result<(), Status> {
-        if revision <= self.store.compact_revision {
-            return Err(Status::Compacted);
-        }
-        if revision > self.store.revision {
-            return Err(Status::FutureRevision);
-        }
-        self.store.compact_revision = revision;
-        self.is_freeing_history = true;
-        Ok(())
-    }
-
-    /// Frees some compacted history (see `Store::free_history`). Returns the number of freed changes.
-    fn free_history(&mut self, deletions: usize, weight: u64) -> usize {
-        if !self.is_freeing_history {
-            return 0;
-        }
-        let (below_revision, freed_before) = (self.freeable_revision(), self.store.first_unfreed_change);
-        self.is_freeing_history = !self.store.free_history(deletions, weight, below_revision);
-        let freed_count = self.store.first_unfreed_change - freed_before;
-        self.store.activity.freed_versions += freed_count;
-        freed_count as usize
-    }
-
     /// Tells the watches that events were omitted, so that each of them queries the history. That query checks the watcher's
     /// permissions again.
     fn force_watch_resync(&self, effects: &mut Effects) {
@@ -263,37 +238,6 @@ impl Kv {
             effects.changes.extend_from_slice(&[0; 16]);
             write::close_group(self.store.revision + 1, start, ops::EVENTS_OMITTED, &mut effects.changes);
         }
-    }
-
-    /// Leader only: sets the disk space that is available for the history. When space is short, the leader compacts earlier.
-    pub fn set_history_space(&mut self, bytes: u64) {
-        self.leader.history_space_bytes = bytes;
-    }
-
-    /// The revision to which the leader should compact now, if any.
-    fn compaction_target(&self) -> Option<u64> {
-        let revision = match self.maintenance.policy.retention {
-            Retention::Budget => self.budget_compaction_target()?,
-            _ => self.auto_compactor.due_revision()?,
-        };
-        let can_compact = self.leader.proposed_compaction <= self.store.compact_revision
-            && !self.maintenance.has_alarm(alarm::CORRUPT);
-        (revision > self.store.compact_revision && can_compact && self.move_state.is_primary()).then_some(revision)
-    }
-
-    /// Once the history has reached three quarters of its allowed size, returns the revision in the middle of the retained
-    /// revisions. Compacting to it drops the older half.
-    fn budget_compaction_target(&self) -> Option<u64> {
-        let allowed_bytes = self
-            .history_bytes_max
-            .min((self.leader.history_space_bytes / 4 * 3).max(HISTORY_BYTES_MIN))
-            .min(self.store.live_bytes.max(SMALL_STATE_HISTORY_BYTES))
-            .min(self.leader.auto_compact_limit?);
-        if self.is_freeing_history || self.store.history_bytes() < allowed_bytes / 4 * 3 {
-            return None;
-        }
-        let retained_revisions = self.store.revision - self.store.compact_revision;
-        Some(self.store.compact_revision + retained_revisions.div_ceil(2))
     }
 }
 
@@ -329,6 +273,10 @@ impl Realm for Kv {
             }
             (ops::EXPIRE, _) => return self.on_expire(command.payload, effects),
             (ops::RENEW, _) => return self.renew(command.payload, ctx.ticks, effects),
+            (ops::COMPACT_STEP, Ok(revision)) => {
+                self.skip_revision(revision, effects);
+                Status::Ok
+            }
             (ops::COMPACT_STEP, _) => {
                 // From feature level 2 on, each step frees more changes. At level 1, freeing millions of small writes is so slow
                 // that the history exceeds its maximum size and writes are rejected.
@@ -519,6 +467,11 @@ impl Realm for Kv {
             self.auto_compactor.start_next_interval();
             out.push((ops::WRITE, ops::Op::Compact { revision }.encode()));
         }
+        if out.len() < limit
+            && let Some(revision) = self.poll_large_revision(now)
+        {
+            out.push((ops::COMPACT_STEP, revision.to_le_bytes().into()));
+        }
         while self.is_freeing_history && self.leader.pending_compact_steps < COMPACT_STEPS_MAX && out.len() < limit {
             self.leader.pending_compact_steps += 1;
             out.push((ops::COMPACT_STEP, Vec::new()));
@@ -529,6 +482,10 @@ impl Realm for Kv {
         let needs_free_step = self.is_freeing_history && self.leader.pending_compact_steps < COMPACT_STEPS_MAX;
         let is_due = needs_free_step || self.compaction_target().is_some();
         let next_expiry = if self.can_expire_leases() { self.timers.next_deadline() } else { Nanos::MAX };
-        if is_due { Nanos(0) } else { next_expiry.min(self.auto_compactor.next_sample_at()) }
+        if is_due {
+            Nanos(0)
+        } else {
+            next_expiry.min(self.auto_compactor.next_sample_at()).min(self.large_revision_deadline())
+        }
     }
 }

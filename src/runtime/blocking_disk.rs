@@ -4,8 +4,9 @@ use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
 use std::sync::Arc;
 
-use quorate_base::ports::{BlockingDisk, DiskFault, File, PageReader};
+use quorate_base::ports::{BlockingDisk, DiskFault, File, PageReader, TempFile};
 use quorate_base::{Block, PAGE};
+use rustix::fs::{Mode, OFlags};
 
 use crate::dir::{DataDir, disk_fault};
 
@@ -99,6 +100,35 @@ impl PageReader for DataDir {
             "cannot execute the binary again: {failure}; start this node with {LOAD_ALL_ENV}=1 in its environment"
         );
         std::process::exit(crate::ExitStatus::DamagedData as i32);
+    }
+
+    fn create_temp_file(&self) -> Option<Arc<dyn TempFile>> {
+        let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+        let file = rustix::fs::open(self.path(), flags, Mode::RUSR | Mode::WUSR).ok()?;
+        Some(Arc::new(UnnamedFile(Some(file.into()))))
+    }
+}
+
+struct UnnamedFile(Option<std::fs::File>);
+
+impl TempFile for UnnamedFile {
+    fn append(&self, bytes: &[u8]) -> Option<u64> {
+        let file = self.0.as_ref()?;
+        let offset = file.metadata().ok()?.len();
+        file.write_all_at(bytes, offset).ok().map(|()| offset)
+    }
+
+    fn read(&self, offset: u64, len: usize) -> Option<Vec<u8>> {
+        let mut bytes = vec![0; len];
+        self.0.as_ref()?.read_exact_at(&mut bytes, offset).ok().map(|()| bytes)
+    }
+}
+
+impl Drop for UnnamedFile {
+    /// Freeing a large file takes too long for an event loop.
+    fn drop(&mut self) {
+        let file = self.0.take();
+        _ = crate::threads::spawn("close", move || drop(file));
     }
 }
 

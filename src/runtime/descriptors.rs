@@ -11,11 +11,14 @@ use quorate_base::ports::Listener;
 /// The lowest limit of open files with which a node starts.
 pub const FILE_LIMIT_MIN: u64 = 1024;
 
-/// The number of descriptors that only files may use. As many again are left to files, peers and the admin port.
+/// The number of descriptors that only files may use. Half as many again are left to files, peers and the admin port.
 const RESERVE_MAX: u64 = 1024;
 
 /// The number of low descriptors that the node expects to use for other purposes than clients.
 const OWN_USE_MAX: u64 = 512;
+
+/// The number of connections without credentials that the peer port and the admin port keep together.
+const UNAUTHENTICATED_MAX: u64 = 192;
 
 static FILE_LIMIT: AtomicU64 = AtomicU64::new(u64::MAX);
 
@@ -41,7 +44,7 @@ pub fn set_file_limit(file_limit: u64) {
 fn limit_for(purpose: Purpose, file_limit: u64) -> u64 {
     let reserve = RESERVE_MAX.min(file_limit / 4);
     match purpose {
-        Purpose::Client => file_limit - 2 * reserve,
+        Purpose::Client => file_limit - reserve - reserve / 2,
         Purpose::Cluster => file_limit - reserve,
     }
 }
@@ -51,13 +54,25 @@ pub fn is_allowed(socket: impl AsFd, purpose: Purpose) -> bool {
     (socket.as_fd().as_raw_fd() as u64) < limit_for(purpose, FILE_LIMIT.load(Ordering::Relaxed))
 }
 
-/// The number of client connections that fit into a limit of open files.
+/// The number of running requests that each `ThreadQuota` allows at most.
+pub fn outgoing_requests_max() -> usize {
+    outgoing_requests_within(FILE_LIMIT.load(Ordering::Relaxed)) as usize
+}
+
+fn outgoing_requests_within(file_limit: u64) -> u64 {
+    (file_limit / 64).min(1024)
+}
+
+/// The number of client connections that fit into a limit of open files, even if all other sockets are in use.
 pub fn clients_within(file_limit: u64) -> usize {
-    let limit = limit_for(Purpose::Client, file_limit);
-    usize::try_from(limit - OWN_USE_MAX.min(limit / 4)).unwrap_or(usize::MAX)
+    // A health check and a forwarded request take two descriptors each, and a query to a member takes one.
+    let other_count = OWN_USE_MAX.min(file_limit / 8) + UNAUTHENTICATED_MAX + 5 * outgoing_requests_within(file_limit);
+    usize::try_from(limit_for(Purpose::Client, file_limit).saturating_sub(other_count)).unwrap_or(usize::MAX)
 }
 
 /// A limit of open files that suffices for this many client connections.
 pub fn file_limit_for(clients: usize) -> u64 {
-    clients as u64 + OWN_USE_MAX + 2 * RESERVE_MAX
+    let mut limits =
+        ((clients as u64 / FILE_LIMIT_MIN).max(1)..).map_while(|factor| factor.checked_mul(FILE_LIMIT_MIN));
+    limits.find(|limit| clients_within(*limit) >= clients).unwrap_or(u64::MAX)
 }

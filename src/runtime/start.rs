@@ -65,7 +65,7 @@ pub fn limit_edges(config: &mut Config) -> Option<String> {
     let edges_max = ((memory_bytes / MEMORY_PER_EDGE) as usize).min(clients_max(config) / CLIENTS_PER_EDGE_MIN).max(1);
     let edge_count = quorate_pipeline::layout::edge_count(&config.loops);
     (edge_count > edges_max).then(|| {
-        config.loops.drain(edges_max..edge_count);
+        quorate_pipeline::layout::truncate_edges(&mut config.loops, edges_max);
         format!(
             "{edges_max} instead of {edge_count} threads serve clients, because each needs {}M of --memory and \
              {CLIENTS_PER_EDGE_MIN} of --max-connections",
@@ -229,7 +229,9 @@ pub fn listen(config: &mut Config) -> Result<Listeners, StartError> {
 
 /// Binds a TCP listener. Returns `None` if the port is in use and the listener was enabled by default rather than explicitly.
 fn bind_or_skip(config: &Config, door: &'static str, address: SocketAddr) -> Result<Option<TcpListener>, StartError> {
-    match bind(door, address, TcpListener::bind) {
+    // The standard library's backlog of 128 overflows when many clients reconnect. The kernel caps this one at `somaxconn`.
+    let listen = |address| TcpListener::bind(address).inspect(|listener| _ = rustix::net::listen(listener, 4096));
+    match bind(door, address, listen) {
         Err(StartError::PortInUse { .. }) if config.optional_listeners.contains(&address) => {
             tracing::warn!(
                 "starting without the {door} port: {address} is in use; pass --{door} ADDRESS:PORT to enable it"

@@ -1,7 +1,7 @@
 //! Limits the threads that requests can make a node start.
 //!
 //! The kernel's io_uring workers count towards the process's limit on threads, and the node halts if a write to its log fails. So
-//! each kind of request gets only a fraction of that limit.
+//! each kind of request gets only a fraction of that limit, and of the limit on open files.
 
 use std::io;
 use std::sync::LazyLock;
@@ -31,7 +31,8 @@ impl ThreadQuota {
     }
 
     pub fn size(&self) -> usize {
-        (*THREAD_LIMIT / self.limit_divisor).clamp(1, self.threads_max as u64) as usize
+        let threads_max = self.threads_max.min(crate::descriptors::outgoing_requests_max());
+        (*THREAD_LIMIT / self.limit_divisor).clamp(1, threads_max as u64) as usize
     }
 
     pub fn acquire(&'static self) -> io::Result<ThreadPermit> {

@@ -114,21 +114,21 @@ impl SimThreads {
             let index = (first_index + step) % self.threads.len();
             let thread = &mut self.threads[index];
             if thread.is_runnable(now) && !rng.chance(SKIP_CHANCE) {
-                let may_delay =
-                    !thread.is_delayed && matches!(thread.stages[0], Stage::Apply | Stage::Edge | Stage::Storage);
+                let runs = |stage| thread.stages.contains(&stage);
+                let may_delay = !thread.is_delayed && !runs(Stage::Order) && !runs(Stage::Store);
                 thread.is_delayed = may_delay && rng.chance(DELAY_CHANCE);
                 if thread.is_delayed {
-                    let is_stalled = thread.stages[0] != Stage::Edge && rng.chance(STALL_CHANCE);
+                    let is_stalled = !runs(Stage::Edge) && rng.chance(STALL_CHANCE);
                     thread.deadline = now.plus(Nanos(rng.between(1, if is_stalled { STALL_MAX } else { DELAY_MAX }.0)));
                     // A real turn takes time, and the views are closed from its first write on.
-                    if thread.stages[0] == Stage::Apply && core.apply.has_work() {
+                    if runs(Stage::Apply) && core.apply.has_work() {
                         core.apply.close_views();
                     }
                     continue;
                 }
                 thread.waker.0.store(false, Ordering::Relaxed);
                 // An edge may be in the middle of its reads when the apply stage begins to write.
-                let is_overlapping = thread.stages.contains(&Stage::Apply) && !thread.stages.contains(&Stage::Edge);
+                let is_overlapping = runs(Stage::Apply) && first_index != index;
                 let _held_view = edges.get(first_index).filter(|_| is_overlapping).map(Edge::hold_view);
                 let stages = Stages { last_turns: &mut thread.last_turns, ..core.stages(edges.get_mut(index)) }
                     .retain(&thread.stages);

@@ -5,7 +5,7 @@
 
 use quorate_base::{Nanos, NodeId, Rng};
 use quorate_journal::Params;
-use quorate_realms::machine::FEATURE_LEVEL;
+use quorate_realms::machine::{FEATURE_LEVEL, OLDEST_LEVEL};
 use quorate_storage::CheckpointLimits;
 
 use crate::disk::DiskOptions;
@@ -203,7 +203,7 @@ impl SwarmConfig {
     /// checkpoints are frequent and nodes load table pages lazily at startup.
     fn randomize_checkpoints(mut self, rng: &mut Rng) -> SwarmConfig {
         if rng.chance(if self.has_upgrades { 0.5 } else { 0.1 }) {
-            self.feature_level = FEATURE_LEVEL - 1;
+            self.feature_level = rng.clone().between(OLDEST_LEVEL.into(), (FEATURE_LEVEL - 1).into()) as u16;
         }
         if rng.chance(0.75) {
             let (dirty_leaves_max, allowance_bytes) = (rng.between(4, 40), 1 << rng.between(14, 18));

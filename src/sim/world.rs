@@ -160,7 +160,7 @@ impl World {
         world
     }
 
-    /// Creates a world with the clients of any door, on machines with one, two or five edges on their own threads.
+    /// Creates a world with the clients of any door, on machines with two or five edges.
     pub fn with_cores(seed: u64) -> World {
         let mut rng = Rng::new(seed);
         let mut world = match *rng.pick(&[

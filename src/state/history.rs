@@ -115,10 +115,15 @@ impl Block {
 
     /// Replaces the content of `out` with the stored form.
     pub(crate) fn store(&self, out: &mut Vec<u8>) {
-        assert!(!self.is_evicted(), "the history block at {} is neither in memory nor in the checkpoint", self.first);
+        let spilled_bytes = self.read_spilled();
+        assert!(
+            spilled_bytes.is_some() || !self.is_evicted(),
+            "the history block at {} is neither in memory nor in the checkpoint",
+            self.first
+        );
         out.clear();
         out.extend_from_slice(self.ends.as_flattened());
-        out.extend_from_slice(&self.bytes);
+        out.extend_from_slice(spilled_bytes.as_ref().unwrap_or(&self.bytes));
     }
 
     fn entry_bytes(&self) -> usize {

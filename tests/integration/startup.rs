@@ -139,6 +139,30 @@ fn idle_connections_leave_descriptors_for_the_log() {
     (0..40).for_each(|_| _ = client.put(b"key", &[7; 500_000]).unwrap());
 }
 
+#[test]
+fn other_sockets_leave_descriptors_for_new_clients() {
+    let (tmp, silent_datacenter) = (temp_dir(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let mut server = Server::cluster(tmp.path(), 1).remove(0);
+    server.launcher = Box::new(|| with_limit(quorate(&[]), Resource::Nofile, 1024));
+    let datacenters = format!("dc2={}", silent_datacenter.local_addr().unwrap());
+    server.listen("consul").set("consul-datacenters", datacenters).start();
+    let mut streams = Vec::new();
+    for (listener, count) in [("admin", 128), ("peer", 64), ("consul", 400)] {
+        for _ in 0..count {
+            let mut stream = TcpStream::connect(server.address(listener)).unwrap();
+            if listener == "consul" {
+                _ = stream.write_all(b"GET /v1/kv/a?dc=dc2&index=9&wait=5m HTTP/1.1\r\nHost: localhost\r\n\r\n");
+            }
+            streams.push(stream);
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+    let (mut stream, mut status) = (TcpStream::connect(server.address("consul")).unwrap(), [0; 12]);
+    stream.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+    std::io::Read::read_exact(&mut stream, &mut status).unwrap();
+    assert_eq!(&status, b"HTTP/1.1 200");
+}
+
 /// The kernel does not apply the limit to root, so the test can count how many threads the node tries to use.
 #[test]
 #[ignore = "needs root"]

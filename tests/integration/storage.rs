@@ -109,8 +109,9 @@ fn deletions_keep_the_memory_budget_and_free_the_disk() {
     let mut client = server.client();
     write_values(&mut client, 6400, 64 << 10);
     let revision = client.put(b"other", b"").unwrap();
-    for first in (0..6400u32).step_by(100) {
-        let [key, end] = [first, first + 100].map(|key| key.to_be_bytes().to_vec());
+    // The last deletion alone is larger than the budget.
+    for bounds in (0..3000u32).step_by(100).map(|first| [first, first + 100]).chain([[3000, 6400]]) {
+        let [key, end] = bounds.map(|key| key.to_be_bytes().to_vec());
         client.delete_range(Delete { key, end, ..Delete::default() }).unwrap();
     }
     for _ in 0..2 {
@@ -126,8 +127,7 @@ fn deletions_keep_the_memory_budget_and_free_the_disk() {
     }
 
     assert!(directory_mb(&server) > 400);
-    let revision = client.put(b"other", b"").unwrap();
-    client.compact(revision).unwrap();
+    client.compact(revision + 31).unwrap();
     let has_shrunk = poll_until(Duration::from_secs(60), || (directory_mb(&server) < 300).then_some(()));
     assert!(has_shrunk.is_some(), "{} MB", directory_mb(&server));
     server.kill();

@@ -86,7 +86,7 @@ impl Session {
         }
         let conn = self.conn();
         if rejection.code == code::PERMISSION_DENIED {
-            conn.verified_writer = None;
+            conn.verified_writers.clear();
         }
         conn.record_call_end(Some(cx.now), stream, rejection.code);
         if conn.http_streams.contains_key(&stream) {

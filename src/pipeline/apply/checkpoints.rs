@@ -107,7 +107,9 @@ impl Apply {
         volume.checkpoints.changed_bytes.set(dirty.bytes);
         // History that should be evicted needs a checkpoint first, as changed leaves do.
         let history = self.machine.history();
-        if let excess_bytes @ 1.. = limits.excess_history_bytes(history.resident_bytes()) {
+        if history.has_spilled() {
+            dirty.bytes += history.bytes_from(self.checkpoints.history_end);
+        } else if let excess_bytes @ 1.. = limits.excess_history_bytes(history.resident_bytes()) {
             dirty.bytes += excess_bytes.min(history.bytes_from(self.checkpoints.history_end));
         }
         self.checkpoints.progress = StateProgress {

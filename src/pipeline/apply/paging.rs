@@ -9,6 +9,7 @@ use quorate_realms::Machine;
 use quorate_state::checkpoint::ColdLeaves;
 use quorate_state::table::LeafRequest;
 use quorate_state::{Command, PrefetchSet};
+use quorate_storage::CheckpointConfig;
 use quorate_storage::message::StateEvent;
 
 use super::Apply;
@@ -30,6 +31,8 @@ const EVICTION_NODES_MIN: u64 = 8;
 const EVICTION_NODES_MAX: u64 = 512;
 /// A turn stops evicting after this many leaves. Evicting them takes about a third of a millisecond.
 const EVICTIONS_PER_TURN: usize = 1024;
+/// A turn evicts at most this many blocks of the history, which is more than a turn of a command adds.
+const HISTORY_BLOCKS_PER_TURN: usize = 10;
 /// Eviction pauses after this many sweeps over all leaves have evicted nothing, because only dirty leaves can then remain. The
 /// first sweep may be partial, and the second clears every recently-used mark.
 const IDLE_SWEEPS_MAX: u8 = 3;
@@ -273,10 +276,20 @@ impl Apply {
         true
     }
 
-    /// Evicts the oldest block of the history if necessary. Returns true if it did.
+    /// Evicts the oldest blocks of the history if necessary. Returns true if more may follow.
     fn evict_history(&mut self) -> bool {
-        let (limits, history) = (&self.checkpoint_config.limits, self.machine.unshared_mut().history_mut());
-        limits.excess_bytes() > 0 && limits.excess_history_bytes(history.resident_bytes()) > 0 && history.evict()
+        let (CheckpointConfig { limits, reader, .. }, is_within_batch) =
+            (&self.checkpoint_config, !self.is_between_batches());
+        let history = self.machine.unshared_mut().history_mut();
+        (0..HISTORY_BLOCKS_PER_TURN).all(|_| match limits.excess_bytes() {
+            0 => false,
+            _ if limits.excess_history_bytes(history.resident_bytes()) == 0 => false,
+            // A batch cannot wait for a checkpoint.
+            bytes if is_within_batch && bytes > limits.memory_budget / 16 => {
+                history.spill(|| reader.as_ref()?.create_temp_file())
+            }
+            _ => history.evict(),
+        })
     }
 
     /// If memory use exceeds the budget, sends candidates for eviction to the storage stage, which knows their places on disk.

@@ -5,7 +5,7 @@
 //!
 //! - A read does not overtake an earlier read that waits here or at the apply stage.
 //! - A read that must follow a pending write goes to the apply stage.
-//! - Before a write leaves the edge, the waiting reads of its connection go to the apply stage.
+//! - A write waits briefly for the waiting reads of its connection. They then go to the apply stage before the write leaves.
 
 use std::mem::{swap, take};
 
@@ -39,6 +39,8 @@ pub(super) struct ReadQueue {
     pub forwarded: Reads,
     /// Whether `forwarded` has a local read, which no write may overtake.
     pub has_unsent_local_read: bool,
+    /// If set, the edge's unsent writes wait for earlier reads, but not beyond this time.
+    pub write_deadline: Option<Nanos>,
     /// The connections whose `ReadOrder::route` has changed in this turn.
     blocked_connections: Vec<ConnId>,
     /// Buffers that are reused in each turn.
@@ -90,7 +92,7 @@ impl ReadQueue {
 
     /// The time at which a waiting read must be tried again. It is 0 if a read has not been tried yet.
     pub fn deadline(&self) -> Nanos {
-        self.waiting.items.iter().map(|item| item.wait_deadline).min().unwrap_or(Nanos::MAX)
+        self.waiting.items.iter().map(|item| item.wait_deadline).chain(self.write_deadline).min().unwrap_or(Nanos::MAX)
     }
 }
 
@@ -221,11 +223,16 @@ impl Edge {
     /// Forwards all unserved reads of a connection, or none of them.
     fn forward_or_keep(&mut self, reads: &Reads) {
         let is_overloaded = reads.items.len() > WAITING_READS_MAX || reads.queries.len() > WAITING_BYTES_MAX;
+        let write_deadline = self.reads.write_deadline.take().unwrap_or(self.connections.now.plus(WAIT_MAX));
         for (item, query) in reads.iter() {
             let conn = self.connections.pending.requester(item.tag).conn;
-            let must_forward = is_overloaded || self.connections.has_unsent_write(conn);
+            let has_write = self.connections.has_unsent_write(conn);
+            let must_forward = is_overloaded || has_write && self.connections.now >= write_deadline;
             if let Some(order) = self.connections.read_order(conn) {
                 if !must_forward && order.route != Route::Apply {
+                    if has_write {
+                        self.reads.write_deadline = Some(write_deadline);
+                    }
                     self.reads.waiting.push(item, query);
                     continue;
                 }

@@ -24,7 +24,7 @@ fn default_layout(topology: &Topology) -> String {
 fn stages_get_their_own_threads_as_the_cores_increase() {
     for (cores, expected) in [
         (1, "node"),
-        (2, "edge on CPU 1, core on CPU 0"),
+        (2, "edge and order on CPU 1, edge and apply on CPU 0"),
         (4, "2 edges on CPUs 2 3, order on CPU 1, apply on CPU 0, storage"),
         (8, "5 edges on CPUs 3 4 5 6 7, order on CPU 1, store on CPU 2, apply on CPU 0, storage"),
         (16, "10 edges on CPUs 3 4 5 6 7 8 9 10 11 12, order on CPU 1, store on CPU 2, apply on CPU 0, storage"),
@@ -60,7 +60,7 @@ fn apply_and_order_share_a_cache_within_the_mask() {
 #[test]
 fn a_second_numa_node_is_used_only_on_request() {
     let topology = masked(machine(8, 1, 4, 4), &[1, 2, 4, 5, 6]);
-    assert_eq!(default_layout(&topology), "edge on CPU 6, order on CPU 5, apply on CPU 4");
+    assert_eq!(default_layout(&topology), "edge on CPU 6, edge and order on CPU 5, apply on CPU 4");
     let loops = layout(5, &topology, PinPolicy::Auto);
     assert_eq!(describe(&loops), "3 edges on CPUs 6 1 2, order on CPU 5, apply on CPU 4, storage");
 }
@@ -81,7 +81,8 @@ fn every_stage_is_placed_within_any_mask() {
         let mask = Vec::from_iter((0..rng.between(1, 200)).map(|_| rng.pick(&host.cpus).id));
         let (topology, cores) = (masked(host, &mask), rng.between(1, 100) as usize);
         for pin in [PinPolicy::Auto, PinPolicy::Yes] {
-            let loops = layout(cores, &topology, pin);
+            let mut loops = layout(cores, &topology, pin);
+            truncate_edges(&mut loops, *rng.pick(&[1, 2, usize::MAX]));
             for stage in [Stage::Order, Stage::Store, Stage::Peer, Stage::Apply, Stage::Storage] {
                 assert_eq!(loops.iter().filter(|spec| spec.runs(stage)).count(), 1);
             }

@@ -177,6 +177,11 @@ impl ModelOracle {
                 let ttl_started_at = granted_at.max(renewed_at);
                 self.check_expiry(&format!("lease {lease}"), ttl_started_at, Nanos(ttl * 1_000_000_000), now)
             }
+            ops::COMPACT_STEP if command.payload == self.model.revision.to_le_bytes() => {
+                self.model.revision += 1;
+                self.model.compacted = self.model.revision;
+                Ok(())
+            }
             ops::RENEW => {
                 for renewal in command.payload.as_chunks::<16>().0 {
                     let lease = renewal.first_chunk().map_or(0, |id| u64::from_le_bytes(*id));

@@ -5,11 +5,11 @@
 //! reads are subject to the disk's faults.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use quorate_base::Block;
-use quorate_base::ports::{DiskFault, File, PageReader};
+use quorate_base::ports::{DiskFault, File, PageReader, TempFile};
 
 use super::fault;
 
@@ -48,6 +48,10 @@ impl PageReader for ExtentStore {
 
     fn needs_full_check(&self) -> bool {
         self.needs_full_check.load(Ordering::Relaxed)
+    }
+
+    fn create_temp_file(&self) -> Option<Arc<dyn TempFile>> {
+        Some(Arc::new(Mutex::new(Vec::new())))
     }
 
     fn restart(&self, _reason: &str) {

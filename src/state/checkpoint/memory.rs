@@ -90,7 +90,7 @@ impl CheckpointIndex {
     /// Locates the history's blocks. `reader` must read the newest checkpoint.
     pub fn saved_blocks(&self, reader: Arc<dyn LeafReader>) -> SavedBlocks {
         let blocks = self.manifest.blocks.iter().map(|block| (block.first_entry, block.as_leaf().leaf_request()));
-        SavedBlocks { reader, blocks: blocks.collect(), recent_blocks: Arc::default() }
+        SavedBlocks { reader, blocks: blocks.collect() }
     }
 
     /// Whether the index is in memory. Eviction, preloading and repair require it.

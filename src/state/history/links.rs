@@ -5,9 +5,6 @@
 //! about 2 log2 n steps, and a new jump is computed from two earlier jumps. Linking touches entries scattered across memory, so
 //! it is deferred and done in batches whose cache misses overlap.
 
-use std::collections::VecDeque;
-use std::ops::Range;
-
 use crate::table::prefetch_line;
 
 /// The number of links per chunk. Chunking lets the list grow without copying.
@@ -19,7 +16,7 @@ const DISTANCE_BITS: u32 = 27;
 
 #[derive(Default)]
 pub(super) struct Links {
-    chunks: VecDeque<Box<[Link; CHUNK_LEN]>>,
+    chunks: Vec<Box<[Link; CHUNK_LEN]>>,
     /// The number of the first chunk's first entry, divided by `CHUNK_LEN`.
     first_chunk: u64,
     /// The number of the oldest retained entry.
@@ -51,16 +48,19 @@ impl Link {
         number.checked_sub(u64::from(self.prev)).filter(|_| self.prev > 0)
     }
 
-    fn jump_target(self, number: u64) -> Option<u64> {
-        let distance = u64::from(self.jump & ((1 << DISTANCE_BITS) - 1));
-        number.checked_sub(distance).filter(|_| distance > 0)
+    fn jump_distance(self) -> u64 {
+        u64::from(self.jump & ((1 << DISTANCE_BITS) - 1))
     }
 
-    fn set_jump(&mut self, rank: u32, distance: u64) {
-        if distance < 1 << DISTANCE_BITS && rank < 1 << (u32::BITS - DISTANCE_BITS) {
-            self.jump = rank << DISTANCE_BITS | distance as u32;
-        }
+    fn jump_target(self, number: u64) -> Option<u64> {
+        number.checked_sub(self.jump_distance()).filter(|_| self.jump > 0)
     }
+}
+
+/// Returns a value for `Link::jump`, which is 0 if the jump is too long.
+fn encode_jump(rank: u32, distance: u64) -> u32 {
+    let fits = distance < 1 << DISTANCE_BITS && rank < 1 << (u32::BITS - DISTANCE_BITS);
+    if fits { rank << DISTANCE_BITS | distance as u32 } else { 0 }
 }
 
 impl Links {
@@ -87,10 +87,11 @@ impl Links {
             self.linked_end = number;
         }
         if self.position(number).0 == self.chunks.len() {
-            self.chunks.push_back(Box::new([Link::default(); CHUNK_LEN]));
+            self.chunks.push(Box::new([Link::default(); CHUNK_LEN]));
         }
         *self.get_mut(number) = Link { prev: u32::try_from(distance).unwrap_or(u32::MAX), ..Link::default() };
         self.end = number + 1;
+        self.prefetch(number - distance);
         if self.end - self.linked_end >= UNLINKED_MAX {
             self.link_pending();
         }
@@ -98,45 +99,35 @@ impl Links {
 
     fn link_pending(&mut self) {
         let unlinked_numbers = self.linked_end.max(self.first)..self.end;
-        self.prefetch(unlinked_numbers.clone());
+        for number in unlinked_numbers.clone() {
+            let prev = number.saturating_sub(self.get(number).prev.into()).max(self.first);
+            self.prefetch(prev - self.get(prev).jump_distance());
+        }
         for number in unlinked_numbers {
-            let mut link = self.get(number);
-            let Some(prev) = link.prev_number(number).filter(|prev| *prev >= self.first) else { continue };
-            let prev_link = self.get(prev);
+            let Some(prev) = self.get(number).prev_number(number).filter(|prev| *prev >= self.first) else { continue };
+            let prev_link = self.get_mut(prev);
             // The distance fits, because both entries are in memory and 2^32 entries would take a hundred gigabytes.
-            self.get_mut(prev).next = (number - prev) as u32;
-            link.set_jump(1, number - prev);
+            prev_link.next = (number - prev) as u32;
+            let (rank, middle) = (prev_link.rank(), prev - prev_link.jump_distance());
+            let middle_link = self.get(middle.max(self.first));
             // If the predecessor's jump and the jump after it have equal rank, combine them into one jump of the next rank.
-            if let Some(middle) = prev_link.jump_target(prev).filter(|middle| *middle >= self.first) {
-                let middle_link = self.get(middle);
-                if middle_link.rank() == prev_link.rank()
-                    && let Some(target) = middle_link.jump_target(middle)
-                {
-                    link.set_jump(prev_link.rank() + 1, number - target);
-                }
-            }
-            self.get_mut(number).jump = link.jump;
+            let long_jump = encode_jump(rank + 1, number - middle + middle_link.jump_distance());
+            let combines = (rank > 0) & (middle >= self.first) & (middle_link.rank() == rank) & (long_jump > 0);
+            self.get_mut(number).jump =
+                std::hint::select_unpredictable(combines, long_jump, encode_jump(1, number - prev));
         }
         self.linked_end = self.end;
     }
 
-    /// Prefetches the memory that linking these entries will touch: the previous entry of each chain, then the target of that
-    /// entry's jump.
-    fn prefetch(&self, numbers: Range<u64>) {
-        let is_retained = |number: &u64| *number >= self.first;
-        let prefetch_link = |number| {
-            let (chunk, index) = self.position(number);
-            prefetch_line((&raw const self.chunks[chunk][index]).cast());
-        };
-        let predecessors = numbers.filter_map(|number| self.get(number).prev_number(number)).filter(is_retained);
-        predecessors.clone().for_each(prefetch_link);
-        predecessors.filter_map(|prev| self.get(prev).jump_target(prev)).filter(is_retained).for_each(prefetch_link);
+    fn prefetch(&self, number: u64) {
+        let (chunk, index) = self.position(number.max(self.first));
+        prefetch_line((&raw const self.chunks[chunk][index]).cast());
     }
 
     pub fn truncate_front(&mut self, below: u64) {
         self.first = self.first.max(below);
         while self.first_chunk < below / CHUNK_LEN as u64 && self.chunks.len() > 1 {
-            self.chunks.pop_front();
+            self.chunks.remove(0);
             self.first_chunk += 1;
         }
     }

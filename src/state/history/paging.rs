@@ -1,11 +1,16 @@
 //! Evicts the oldest blocks of a history, and reads them back with blocking calls.
 //!
 //! An evicted block never becomes resident again. Readers keep it in a small cache, and pause when that cache is full.
+//!
+//! No checkpoint can begin within a command. A large deletion therefore *spills* blocks to a temporary file, from which the next
+//! checkpoint copies them.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use elsa::sync::FrozenMap;
+use quorate_base::checksum::hash64;
+use quorate_base::ports::TempFile;
 
 use super::{Block, History};
 use crate::table::{LeafReader, LeafRequest, OnDamage};
@@ -22,8 +27,6 @@ pub struct SavedBlocks {
     pub(crate) reader: Arc<dyn LeafReader>,
     /// Each block with the number of its first entry, in order.
     pub(crate) blocks: Arc<[(u64, LeafRequest)]>,
-    /// The blocks that the history or its views have read last, newest first.
-    pub(crate) recent_blocks: Arc<Mutex<Vec<Arc<Block>>>>,
 }
 
 /// What searches need to know about an evicted block, so that they read only the block in which they end.
@@ -33,6 +36,15 @@ pub(super) struct Summary {
     prefixes: [Vec<u8>; 2],
     /// The distance from each entry to its predecessor, or 0.
     distances: Vec<u32>,
+    /// Set until a checkpoint has the block.
+    spilled: Option<SpilledBytes>,
+}
+
+#[derive(Clone)]
+struct SpilledBytes {
+    file: Arc<dyn TempFile>,
+    offset: u64,
+    checksum: u64,
 }
 
 #[derive(Default)]
@@ -44,12 +56,27 @@ pub(super) struct Paging {
     /// Blocks that were read back, keyed by their first entry.
     read_cache: OnceLock<Box<FrozenMap<u64, Arc<Block>>>>,
     read_cache_bytes: AtomicUsize,
+    /// The blocks that the history or its views have read last, newest first. Set at the first eviction.
+    recent_blocks: Option<Arc<Mutex<Vec<Arc<Block>>>>>,
+    /// The file for further spilled blocks. Each checkpoint starts another one, so that no file grows forever.
+    spill_file: Option<Weak<dyn TempFile>>,
 }
 
 impl Block {
     #[inline]
     pub(crate) fn is_evicted(&self) -> bool {
         self.summary.is_some()
+    }
+
+    fn spilled(&self) -> Option<&SpilledBytes> {
+        self.summary.as_ref()?.spilled.as_ref()
+    }
+
+    /// Returns the entries of a spilled block, and `None` for any other block.
+    pub(super) fn read_spilled(&self) -> Option<Vec<u8>> {
+        let SpilledBytes { file, offset, checksum } = self.spilled()?;
+        let bytes = file.read(*offset, self.entry_bytes()).filter(|bytes| hash64(bytes) == *checksum);
+        Some(bytes.expect("a temporary file is damaged; check the disk, and start the node again to replay its log"))
     }
 
     /// The bodies of the first and the last entry. An evicted block knows only their first eight bytes.
@@ -72,7 +99,14 @@ impl Block {
 
 impl Paging {
     pub fn for_view(&self) -> Paging {
-        Paging { saved: self.saved.clone(), read_cache: OnceLock::new(), read_cache_bytes: 0.into(), ..*self }
+        Paging {
+            saved: self.saved.clone(),
+            recent_blocks: self.recent_blocks.clone(),
+            spill_file: None,
+            read_cache: OnceLock::new(),
+            read_cache_bytes: 0.into(),
+            ..*self
+        }
     }
 
     /// Returns `None` unless the checkpoint has all entries of the block.
@@ -84,9 +118,10 @@ impl Paging {
 
     /// Reads an evicted block. See `LeafRequest::read`.
     pub fn read(&self, block: &Block, on_damage: OnDamage) -> Option<Block> {
-        let (reader, request) = self.locate(block).expect("an evicted block is in the checkpoint");
-        let mut bytes = request.read(reader, on_damage)?;
-        bytes.drain(..block.ends.as_flattened().len());
+        let bytes = block.read_spilled().or_else(|| {
+            let (reader, request) = self.locate(block).expect("an evicted block is in the checkpoint");
+            Some(request.read(reader, on_damage)?.split_off(block.ends.as_flattened().len()))
+        })?;
         Some(Block { first: block.first, ends: block.ends.clone(), bytes, ..Block::default() })
     }
 
@@ -101,8 +136,8 @@ impl Paging {
         let read_cache = self.read_cache.get_or_init(Box::default);
         read_cache.get(&block.first).or_else(|| {
             self.read_cache_bytes.fetch_add(block.stored_len(), Ordering::Relaxed);
-            let saved = self.saved.as_ref().expect("an evicted block is in the checkpoint");
-            let lock = || saved.recent_blocks.lock().expect("no holder of this lock can panic");
+            let recent_blocks = self.recent_blocks.as_ref().expect("a block is evicted");
+            let lock = || recent_blocks.lock().expect("no holder of this lock can panic");
             let recent_block = lock().extract_if(.., |other| other.first == block.first).next();
             let block = recent_block.or_else(|| self.read(block, on_damage).map(Arc::new))?;
             let mut recent_blocks = lock();
@@ -130,6 +165,12 @@ impl History {
     /// Sets the checkpoint from which evicted blocks are read.
     pub fn attach(&mut self, saved: SavedBlocks) {
         self.paging.saved = Some(saved);
+        self.paging.spill_file = None;
+        for block in
+            self.blocks.iter_mut().filter(|block| block.spilled().is_some() && self.paging.locate(block).is_some())
+        {
+            triomphe::Arc::make_mut(block).summary.as_mut().expect("the block is evicted").spilled = None;
+        }
     }
 
     pub fn evicted_bytes(&self) -> u64 {
@@ -146,12 +187,37 @@ impl History {
             && self.evict_oldest()
     }
 
+    /// Like `evict`, but first writes the block to a temporary file if no checkpoint has it.
+    pub fn spill(&mut self, create_file: impl FnOnce() -> Option<Arc<dyn TempFile>>) -> bool {
+        let position = self.paging.evicted_count;
+        if position + 1 >= self.blocks.len() || self.evict() {
+            return self.paging.evicted_count > position;
+        }
+        let Some(file) = self.paging.spill_file.as_ref().and_then(Weak::upgrade).or_else(create_file) else {
+            return false;
+        };
+        self.paging.spill_file = Some(Arc::downgrade(&file));
+        let bytes = &self.blocks[position].bytes;
+        let (Some(offset), checksum) = (file.append(bytes), hash64(bytes)) else { return false };
+        self.evict_oldest();
+        let summary =
+            triomphe::Arc::make_mut(&mut self.blocks[position]).summary.as_mut().expect("the block is evicted");
+        summary.spilled = Some(SpilledBytes { file, offset, checksum });
+        true
+    }
+
+    /// Whether a block is in a temporary file.
+    pub fn has_spilled(&self) -> bool {
+        self.paging.evicted_count.checked_sub(1).is_some_and(|position| self.blocks[position].spilled().is_some())
+    }
+
     /// Like `evict`, for a caller that knows that the block is on disk.
     pub(crate) fn evict_oldest(&mut self) -> bool {
         if self.paging.evicted_count + 1 >= self.blocks.len() {
             return false;
         }
         let block = &mut self.blocks[self.paging.evicted_count];
+        self.paging.recent_blocks.get_or_insert_default();
         self.paging.evicted_count += 1;
         self.paging.evicted_bytes += block.entry_bytes() as u64;
         if !block.is_unique() {
@@ -159,7 +225,7 @@ impl History {
         }
         let prefixes = block.first_and_last().map(|body| body[..body.len().min(8)].to_vec());
         let distances = (0..block.ends.len()).map(|index| block.distance_to_predecessor(index)).collect();
-        let (summary, ends) = (Some(Box::new(Summary { prefixes, distances })), block.ends.clone());
+        let (summary, ends) = (Some(Box::new(Summary { prefixes, distances, spilled: None })), block.ends.clone());
         *block = Block { ends, bytes: Vec::new(), lifecycle_entries: None, summary, ..**block }.into();
         true
     }

@@ -21,6 +21,9 @@ use crate::state::call::{Phase, Request};
 use crate::state::edge::Etcd;
 use crate::state::session::Session;
 
+/// The number of users that a connection remembers. A proxy sends the requests of several users on one connection.
+const VERIFIED_WRITERS_MAX: usize = 32;
+
 /// Builds the command with which the precheck tests the permission for a request. Returns the command's kind and payload.
 fn build_command(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<(u8, Vec<u8>)> {
     validate(method, message)?;
@@ -52,7 +55,7 @@ impl Session {
     #[inline]
     fn can_skip_precheck(&mut self, cx: &Cx<'_>) -> bool {
         let auth_revision = cx.cluster_view().live.auth_revision.read();
-        auth_revision == 0 || self.conn().verified_writer == Some((cx.user, auth_revision))
+        auth_revision == 0 || self.conn().verified_writers.contains(&(cx.user, auth_revision))
     }
 
     /// Executes a request for `cx.user`, after a precheck if necessary.
@@ -107,7 +110,12 @@ impl Session {
             // through the log, where the realm denies it again.
             PrecheckResult::Reply(_) if call.pending_renewals as usize > call.unchecked_renewals.len() => {}
             PrecheckResult::Reply(reply) => return self.on_write_reply(door, cx, stream, false, reply),
-            PrecheckResult::Writer { auth_revision } => self.conn().verified_writer = Some((cx.user, auth_revision)),
+            PrecheckResult::Writer { auth_revision } => {
+                let writers = &mut self.conn().verified_writers;
+                writers.retain(|(user, _)| *user != cx.user);
+                writers.truncate(VERIFIED_WRITERS_MAX - 1);
+                writers.insert(0, (cx.user, auth_revision));
+            }
             PrecheckResult::Permitted => {}
         }
         let can_skip = self.can_skip_precheck(cx);

@@ -44,9 +44,9 @@ pub(crate) struct Connection {
     /// Whether a request that cannot wait has run although the edge was not admitting requests. The connection's input then
     /// pauses until the edge admits requests again.
     pub needs_permit: bool,
-    /// The user whose writes may skip the permission check in `services::precheck`, and the auth revision at which that user last
+    /// The users whose writes may skip the permission check in `services::precheck`, and the auth revision at which each last
     /// passed the check.
-    pub verified_writer: Option<(u32, u64)>,
+    pub verified_writers: Vec<(u32, u64)>,
     pub watches: WatchTable,
     /// Streams whose long range, hash or snapshot is ready to continue.
     pub ready_scans: VecDeque<u32>,
@@ -127,7 +127,7 @@ impl Connection {
             http_streams: BTreeMap::new(),
             last_http1_stream: 0,
             needs_permit: false,
-            verified_writer: None,
+            verified_writers: Vec::new(),
             server: Server::default(),
             parked_streams: VecDeque::new(),
             watches: WatchTable::default(),

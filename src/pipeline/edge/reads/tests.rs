@@ -112,13 +112,22 @@ fn reads_stop_waiting_if_no_view_opens() {
 }
 
 #[test]
-fn a_write_forwards_the_waiting_reads_of_its_connection() {
-    let mut node = Node::new(b"v");
-    node.gate.close_views();
-    assert!([0, 0, 1].into_iter().all(|slot| node.get(slot).is_empty()));
-    node.harness.send_put(0, 2, b"later");
-    node.harness.turn();
-    assert_eq!(node.forwarded_count(), 2);
+fn a_write_waits_for_the_waiting_reads_of_its_connection() {
+    for opens_view in [true, false] {
+        let mut node = Node::new(b"v");
+        node.gate.close_views();
+        assert!(node.get(0).is_empty());
+        node.harness.send_put(0, 2, b"later");
+        let deadline = node.harness.turn().deadline;
+        assert!(node.harness.order.is_empty());
+        if opens_view {
+            node.open_view()
+        } else {
+            node.harness.now = deadline
+        }
+        assert_eq!((node.values(0).len(), node.forwarded_count()), if opens_view { (1, 0) } else { (0, 1) });
+        assert!(!node.harness.order.is_empty());
+    }
 }
 
 #[test]

@@ -139,3 +139,24 @@ fn writes_resume_after_a_deletion_that_exceeds_the_budget() {
     }
     assert!(kv.history_bytes().0 < 1_000, "{:?}", kv.history_bytes());
 }
+
+#[test]
+fn a_full_cluster_frees_its_last_deletion_without_another_write() {
+    for (level, space_bytes, is_freed) in
+        [(FEATURE_LEVEL, 200_000, true), (FEATURE_LEVEL, u64::MAX, false), (LIMITS_LEVEL, 200_000, false)]
+    {
+        let mut kv = Kv::new();
+        let run = |kv: &mut Kv, kind, payload: &[u8]| _ = apply_all_turns(kv, at_level(level), command(kind, payload));
+        (0..200).for_each(|n| run(&mut kv, WRITE, &put([n], vec![0; 1_000]).encode()));
+        kv.set_history_space(space_bytes);
+        run(&mut kv, WRITE, &Op::Delete(delete_all()).encode());
+        run(&mut kv, WRITE, &Op::Compact { revision: 202 }.encode());
+        for now_ms in [0, 9_000, 10_000, 60_000] {
+            while kv.next_deadline() <= Nanos::from_millis(now_ms) {
+                due_commands(&mut kv, now_ms).into_iter().for_each(|(kind, payload)| run(&mut kv, kind, &payload));
+            }
+            assert_eq!(kv.history_bytes().0 == 0, is_freed && now_ms >= 10_000);
+        }
+        assert_eq!(kv.revision(), 202 + u64::from(is_freed));
+    }
+}
