@@ -15,6 +15,7 @@ mod import;
 mod inspect;
 mod keys;
 mod live_move;
+mod lost;
 mod manual;
 mod member;
 mod nodes;
@@ -91,6 +92,10 @@ enum Command {
     /// Save, check and restore the whole state; make regular backups.
     #[command(subcommand)]
     Snapshot(snapshot::Action),
+    /// List the keys of which no member has an intact copy, or drop them; exit status 3 if keys are lost.
+    Lost(lost::Args),
+    /// Write a backup of all that is readable in a damaged data directory, and list the rest; exit status 3 if data is missing.
+    Salvage(snapshot::salvage::Args),
     /// Examine a node's log.
     #[command(subcommand)]
     Log(Log),
@@ -138,6 +143,8 @@ pub fn run(cli: Cli) -> Result<ExitCode> {
     let result = match cli.command {
         Command::Keys(command) => return keys::run(command),
         Command::Status(args) => return status::run(args),
+        Command::Lost(args) => return lost::run(&args),
+        Command::Salvage(args) => return snapshot::salvage::run(&args),
         Command::Doctor(args) => return doctor::run(*args),
         Command::Serve(args) => return Ok(serve::report_exit(serve::run(args))),
         Command::Etcd { flags } => return Ok(serve::report_exit(etcd::run(&flags))),

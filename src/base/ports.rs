@@ -330,9 +330,19 @@ pub trait PageReader: Send + Sync {
     /// Restarts the node after a damaged page was found in a state that is already in use. The new process verifies the
     /// whole checkpoint first, and can fall back to an older checkpoint or to a peer. If this call returns, the caller
     /// must stop the node.
-    fn restart(&self, reason: &str);
+    fn restart(&self, reason: &str, command: Option<CommandPosition>);
+    /// The command that needed the damaged page, if the previous process has passed one to `restart`.
+    fn interrupted_command(&self) -> Option<CommandPosition>;
     /// Creates a file that disappears when it is dropped or the process ends.
     fn create_temp_file(&self) -> Option<Arc<dyn TempFile>>;
+}
+
+/// The place of a command in the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CommandPosition {
+    pub index: Index,
+    /// The offset in the batch's body.
+    pub offset: u64,
 }
 
 /// Holds data that does not fit into memory and need not be durable. The calls block.

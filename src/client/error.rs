@@ -11,6 +11,9 @@ pub enum Error {
     /// The state machine rejected the request. Nothing was changed.
     #[error("refused: {0}")]
     Rejected(Status),
+    /// A read needs keys of which no member has an intact copy. The text names them.
+    #[error("{0}")]
+    Lost(String),
     /// The server rejected the request before it reached the state machine. Nothing was changed.
     #[error("the server rejected the request: {0}")]
     Door(ErrorCode),

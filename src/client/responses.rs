@@ -92,7 +92,11 @@ impl From<&ArchivedFound> for Ranged {
 /// Parses the single reply to a query. A status other than `Ok` becomes an error.
 pub fn parse_single(mut bytes: &[u8]) -> Result<Reply<'_>, Error> {
     let reply = Reply::decode(&mut bytes).ok_or(MALFORMED_REPLY)?;
-    if reply.status == Status::Ok { Ok(reply) } else { Err(Error::Rejected(reply.status)) }
+    match reply.status {
+        Status::Ok => Ok(reply),
+        Status::Lost if !reply.body.is_empty() => Err(Error::Lost(String::from_utf8_lossy(reply.body).into())),
+        status => Err(Error::Rejected(status)),
+    }
 }
 
 /// Parses the replies to a write of `ops`. The operations are needed because each determines the format of its reply.

@@ -131,8 +131,8 @@ const PAGES: &[(&str, RenderFn)] = &[
     ("znodes-queue", |view, query| Some(clients::lock_queue(view, query, false))),
     ("services", |view, query| Some(catalog::services(&view.catalog, query))),
     ("service", |view, query| catalog::instances(&view.catalog, query)),
-    ("entries", |view, query| Some(catalog::entries(&view.catalog, query))),
-    ("entry", |view, query| catalog::entry(&view.catalog, query)),
+    ("entries", |view, query| Some(catalog::entries(&view.catalog.view(), query))),
+    ("entry", |view, query| catalog::entry(&view.catalog.view(), query)),
 ];
 
 impl StateView {

@@ -23,6 +23,8 @@ pub mod flag {
     pub const CONFIG: u16 = 2;
     /// Nodes take a snapshot at this batch's index.
     pub const SNAPSHOT: u16 = 4;
+    /// The batch holds exactly one command, which drops lost keys. The apply stage needs it ahead of the earlier batches.
+    pub const DROP: u16 = 8;
 }
 
 /// The header of a batch. All numbers are encoded little-endian.

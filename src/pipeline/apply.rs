@@ -5,6 +5,7 @@ mod alarms;
 mod checkpoints;
 mod inspect;
 mod keep_alives;
+mod losses;
 mod paging;
 mod read_views;
 pub mod reads;
@@ -18,6 +19,7 @@ use std::sync::Arc;
 
 use checkpoints::Checkpoints;
 use keep_alives::DeferredKeepAlives;
+use losses::Losses;
 use paging::{Paging, Waiter};
 use quorate_base::channel::{self, Rx, Tx};
 use quorate_base::ports::Turn;
@@ -91,6 +93,7 @@ pub struct Apply {
     checkpoint_config: CheckpointConfig,
     checkpoints: Checkpoints,
     paging: Paging,
+    losses: Losses,
     /// Backups that wait for the end of a batch.
     pending_backups: Vec<ResultSlot>,
     effects: Effects,
@@ -176,6 +179,7 @@ impl Apply {
             checkpoint_config: CheckpointConfig::default(),
             checkpoints: Checkpoints::default(),
             paging: Paging::default(),
+            losses: Losses::default(),
             pending_backups: Vec::new(),
             effects: Effects::default(),
             changes: Changes::default(),
@@ -289,7 +293,8 @@ impl Apply {
         }
         self.publish_auth_state();
         self.freeze_for_backups();
-        let has_table_work = self.poll_checkpoints() | self.poll_paging();
+        self.report_losses();
+        let has_table_work = self.poll_checkpoints() | self.poll_paging() | self.has_deferred_requests();
         // The storage stage's requests close the views too, so the views would not last if more requests wait.
         if self.channels.storage.1.is_empty() {
             self.open_views();
@@ -307,7 +312,10 @@ impl Apply {
 
     /// Whether another turn could apply a command or serve a read without new input.
     fn can_continue(&self) -> bool {
-        let can_apply = !self.queue.is_empty() && !self.awaits_leaves(Waiter::Command) && !self.is_write_stalled();
+        let can_apply = !self.queue.is_empty()
+            && !self.awaits_leaves(Waiter::Command)
+            && !self.is_write_stalled()
+            && !self.losses.is_holding;
         // A partly applied command runs before all reads. Between commands, a query that waits for a leaf blocks both commands
         // and reads.
         let has_runnable_work = match self.machine.is_partially_applied() {
@@ -360,6 +368,7 @@ impl Apply {
                 }
                 ApplyIn::QuorumCapacity(bytes) => self.machine.unshared_mut().set_size_limit(bytes),
                 ApplyIn::KeepAlives(keep_alives) => self.on_keep_alives(keep_alives),
+                ApplyIn::Drop(command) => self.losses.drops.push(command),
                 ApplyIn::Freeze(result_slot) => self.pending_backups.push(result_slot),
             }
         }
@@ -376,7 +385,11 @@ impl Apply {
     fn apply_batches(&mut self) {
         let mut remaining_commands = COMMANDS_PER_TURN;
         let applied_before = self.applied;
-        while remaining_commands > 0 && self.has_output_capacity() && !self.is_write_stalled() {
+        while remaining_commands > 0
+            && self.has_output_capacity()
+            && !self.is_write_stalled()
+            && self.pending_resets.is_empty()
+        {
             let next_batch = self.queue.front().filter(|batch| batch.index() <= self.reads.apply_limit);
             let Some(batch) = next_batch.cloned() else { break };
             assert_eq!(batch.index(), self.applied.next(), "batches are applied in order");
@@ -428,6 +441,10 @@ impl Apply {
                 return Ok(false);
             }
             *remaining_commands -= 1;
+            if self.losses.affects_commands() && !self.may_apply_next()? {
+                *remaining_commands = 0;
+                return Ok(false);
+            }
             let mut rest = &body[self.cursor.offset..];
             if self.cursor.offset >= self.cursor.prefetch_offset {
                 self.cursor.prefetch_offset = self.cursor.offset + self.machine.prefetch(rest).max(1);
@@ -526,6 +543,10 @@ impl Apply {
         if batch.has_flag(flag::EPOCH_START) && self.leading_epoch == Some(batch.header().epoch) && !self.is_leader {
             self.is_leader = true;
             self.machine.on_become_leader(self.ticks);
+        }
+        if batch.has_flag(flag::DROP) {
+            // The dropped records have caused no events.
+            self.pending_resets.extend((0..self.channels.edges.len() as u8).map(|edge_id| (edge_id, 0)));
         }
         let index = batch.index();
         if std::mem::take(&mut self.has_first_command) || index.0.is_multiple_of(self.digest_interval) {

@@ -12,6 +12,7 @@ use quorate_observe::{Trace, TraceQuery};
 pub use quorate_realms::Member;
 use quorate_realms::catalog;
 use quorate_realms::kv::ReadView;
+use quorate_realms::loss::{CommandPosition, DropCommand, Loss, LostRange};
 use quorate_realms::machine::HaltError;
 use quorate_realms::tree;
 use quorate_state::snapshot::{SizeCalculator, SnapshotEncoder};
@@ -226,6 +227,16 @@ pub enum ApplyIn {
     KeepAlives(KeepAlives),
     /// Freeze the state for a backup.
     Freeze(ResultSlot),
+    /// A committed drop. It overtakes the batches that precede it.
+    Drop(DropCommand),
+}
+
+/// The ranges of which no member has an intact copy, as one node knows them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LossReport {
+    pub losses: Vec<Loss>,
+    /// The committed command that waits for one of them.
+    pub blocked_command: Option<CommandPosition>,
 }
 
 /// A message from the apply stage to the order stage.
@@ -261,6 +272,7 @@ pub enum ApplyOut {
     },
     /// The applied state has reached this feature level.
     FeatureLevel(u16),
+    Losses(LossReport),
     Halt(ApplyError),
 }
 
@@ -271,8 +283,13 @@ pub enum ApplyError {
     InvalidCommand { index: Index, epoch: Epoch },
     #[error(transparent)]
     Unsupported(#[from] HaltError),
-    #[error("a page that a client needs is damaged, and no peer has supplied it")]
+    #[error("a page is damaged, and no peer has supplied it")]
     DamagedLeaf,
+    #[error(
+        "the cluster has dropped {range} at batch {index}, but this node has applied that batch with these records; save them with \
+         `quorate snapshot replay --until {}`, and then replace this member", .index.prev()
+    )]
+    MissedDrop { index: Index, range: Box<LostRange> },
 }
 
 /// An operator's request to the order stage.
@@ -284,6 +301,8 @@ pub enum AdminRequest {
     /// Change the members step by step. The response is sent when the last step commits. An empty list cancels the current plan.
     ChangeMembers(Vec<quorate_base::Step>),
     Snapshot,
+    /// Drop these ranges before a command that waits for them, or else at the end of the log.
+    Drop(Vec<LostRange>, Option<CommandPosition>),
     Freeze(ResultSlot),
 }
 
@@ -384,6 +403,7 @@ pub struct Status {
     pub checkpoint_metrics: Vec<quorate_observe::Metric>,
     /// The locations of the first few damaged leaves that await repair.
     pub damaged_leaves: Vec<String>,
+    pub loss_report: LossReport,
     /// Bytes of batches that are in memory but not yet on this node's disk.
     pub unwritten_bytes: u64,
     /// How long the oldest unwritten batch has waited.

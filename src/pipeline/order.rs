@@ -11,6 +11,7 @@ mod digests;
 mod disk_space;
 mod effects;
 mod level;
+mod losses;
 mod member_changes;
 mod queue;
 mod reads;
@@ -39,6 +40,7 @@ use self::apply_feed::ApplyFeed;
 use self::digests::Digests;
 use self::disk_space::SpaceMonitor;
 use self::level::FeatureLevel;
+use self::losses::Losses;
 use self::member_changes::{ChangeRequest, Requester};
 use self::queue::{Proposal, ProposalQueue, UnappliedProposals};
 use self::reads::ReadIndexQueue;
@@ -159,6 +161,7 @@ pub struct Order {
     transfers: Transfers,
     disk_space: SpaceMonitor,
     reclaimer: Reclaimer,
+    losses: Losses,
 
     // Output.
     /// A buffer for the replica's effects.
@@ -205,6 +208,7 @@ impl Order {
             transfers: Transfers::default(),
             disk_space: SpaceMonitor::new(),
             reclaimer: Reclaimer::default(),
+            losses: Losses::default(),
             effects: Vec::new(),
             outbox: Vec::new(),
             links_seen: 0,
@@ -386,7 +390,7 @@ impl Order {
             Msg::Forward { epoch, origin, first_sequence, count, commands } => {
                 let proposal = Proposal { origin, first_sequence, count, commands, arrived_at: now };
                 if epoch == self.replica.promised() && self.replica.is_leader() && proposal.is_well_formed() {
-                    self.queue.admit(proposal);
+                    self.admit(proposal);
                 }
             }
             Msg::KeepAlives { ids } if self.replica.is_leader() => self.on_keep_alives(now, from, ids),
@@ -456,11 +460,8 @@ impl Order {
                         self.unapplied.on_applied(edge_id, up_to);
                     }
                 }
-                ApplyOut::TimerCommands { count, commands } => {
-                    if self.replica.is_leader() {
-                        self.queue.push_internal(now, count, commands);
-                    }
-                }
+                ApplyOut::TimerCommands { count, commands } => self.queue_timer_commands(now, count, commands),
+                ApplyOut::Losses(report) => self.on_loss_report(now, report),
                 ApplyOut::Loaded { base, applied, is_replaced } => {
                     self.apply_feed.on_loaded(applied, is_replaced);
                     self.replica.applied = applied;
@@ -485,6 +486,7 @@ impl Order {
                 ApplyOut::Halt(error @ ApplyError::DamagedLeaf) => {
                     self.halt_on_damage(format!("{error}; start the node again"))
                 }
+                ApplyOut::Halt(error @ ApplyError::MissedDrop { .. }) => self.halt_on_damage(error.to_string()),
                 ApplyOut::Halt(error) => self.halt(error.to_string()),
             }
         }

@@ -4,7 +4,7 @@
 //! 0 status u16 | 2 flags u16 | 4 body length u32 | 8 revision u64: the realm's revision at the time of the reply
 //! ```
 //! All numbers are little-endian, and the body follows the header. An error reply has no body, except that a `Status::Moved`
-//! reply may contain a copy of the request.
+//! reply may contain a copy of the request, and a `Status::Lost` reply a text that names the lost keys.
 
 /// The size of a reply's header.
 pub const HEADER_BYTES: usize = 16;
@@ -102,12 +102,14 @@ pub enum Status {
     UsersFrozen = 50,
     #[error("the request, or a name in it, is too large; nothing has changed")]
     TooLarge = 51,
+    #[error("the request needs keys that are lost, because no member has an intact copy; see `quorate lost`")]
+    Lost = 52,
 }
 
 impl Status {
     pub fn from_code(code: u16) -> Option<Status> {
         use Status::*;
-        const ALL: [Status; 42] = [
+        const ALL: [Status; 43] = [
             Ok,
             Malformed,
             SessionExpired,
@@ -150,6 +152,7 @@ impl Status {
             Loading,
             UsersFrozen,
             TooLarge,
+            Lost,
         ];
         ALL.into_iter().find(|status| *status as u16 == code)
     }
@@ -221,7 +224,7 @@ mod tests {
     #[test]
     fn every_status_code_round_trips() {
         let count = (0..100).filter_map(Status::from_code).count();
-        assert_eq!(count, 42, "a status is missing in from_code's list");
+        assert_eq!(count, 43, "a status is missing in from_code's list");
         assert_eq!(Status::from_code(Status::PermissionNotGranted as u16), Some(Status::PermissionNotGranted));
     }
 }

@@ -10,6 +10,7 @@
 //! | `execution` | executes a command over several turns |
 //! | `keys`, `sessions`, `nodes`, `services`, `queries`, `events` | the operations on each kind of record |
 //! | `limits` | the limits of a transaction that writes |
+//! | `paging` | evicted and lost keys |
 //! | `key_ttl` | keys with a TTL |
 //! | `restore` | restores a Consul snapshot |
 //! | `acl` | policies, roles and tokens |
@@ -34,6 +35,7 @@ mod limits;
 mod nodes;
 pub mod ops;
 pub mod owners;
+pub(crate) mod paging;
 pub mod permissions;
 mod queries;
 mod read_ops;
@@ -56,7 +58,8 @@ use acl::AclKind;
 pub use errors::{ACL_NOT_FOUND, format_uuid};
 use execution::Execution;
 use quorate_base::Nanos;
-use quorate_state::{Command, Table, Timers};
+use quorate_state::checkpoint::SummaryFn;
+use quorate_state::{Command, PrefetchSet, Table, Timers};
 pub use read_ops::execute_read;
 use records::Session;
 pub use state::State;
@@ -125,6 +128,7 @@ impl Realm for Catalog {
 
     fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
         let is_resumed = self.execution.is_running;
+        self.state.table_mut(TableId::Keys).trim_read_cache();
         if !is_resumed {
             self.view.take();
             self.begin_command(ctx);
@@ -148,6 +152,20 @@ impl Realm for Catalog {
         Progress::Done
     }
 
+    fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
+        let mut prefetcher = self.state.table(TableId::Keys).prefetcher(prefetch);
+        paging::key_ops(command).filter(|_| !self.execution.is_running).for_each(|(_, key)| prefetcher.add_key(key));
+        false
+    }
+
+    fn summary_fn(&self, table: usize) -> Option<SummaryFn> {
+        (table == TableId::Keys as usize).then_some(|_, _| None)
+    }
+
+    fn on_dropped(&mut self, ranges: &[crate::loss::LostRange]) {
+        self.remove_locks(ranges);
+    }
+
     /// Rejects every query, because the door reads the state directly through `view`.
     fn read_step(&self, _query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
         budget.spend(1, 0);
@@ -160,6 +178,7 @@ impl Realm for Catalog {
     }
 
     fn tables_mut(&mut self) -> &mut [Table] {
+        self.view.take(); // It would keep evicted leaves and an old checkpoint alive.
         &mut self.state.tables
     }
 

@@ -35,6 +35,8 @@ pub const RAISE_LEVEL: u8 = 7;
 
 /// Publishes a node's URLs for etcd clients. Payload: `Announcement`.
 pub const ANNOUNCE: u8 = 8;
+/// Drops lost keys. See `loss::DropCommand`.
+pub const DROP: u8 = 9;
 
 /// A one-byte query that returns all announcements.
 pub const ANNOUNCEMENTS: u8 = b'a';
@@ -59,6 +61,7 @@ const LOST_RESULT_LEN: u32 = u32::MAX;
 mod tag {
     pub const ANNOUNCEMENTS: u8 = b'a';
     pub const CONFIG: u8 = b'c';
+    pub const DROPPED: u8 = b'd';
     pub const LEVEL: u8 = b'l';
     pub const BOOTS: u8 = b'f';
     pub const NEXT_SESSION_ID: u8 = b'n';
@@ -106,6 +109,7 @@ pub struct Core {
     /// - `c`: the payload of the last configuration.
     /// - `l`: the feature level, u16. Absent at level 1.
     /// - `a` node u8: its announcement.
+    /// - `d` checksum u64 BE: a lost leaf that was dropped.
     tables: [Table; 1],
     /// The cluster's current feature level.
     level: u16,
@@ -433,11 +437,19 @@ impl Core {
         self.tables[0].remove(&tagged_key(tag::SESSION, id));
         Status::Ok
     }
+
+    pub(crate) fn has_dropped(&self, checksum: u64) -> bool {
+        self.tables[0].contains(&tagged_key(tag::DROPPED, checksum))
+    }
+
+    pub(crate) fn record_drop(&mut self, checksum: u64) {
+        self.tables[0].put(&tagged_key(tag::DROPPED, checksum), &[]);
+    }
 }
 
 impl Realm for Core {
     fn supports(&self, kind: u8) -> bool {
-        matches!(kind, CONFIG | SNAPSHOT | OPEN_SESSION | CLOSE_SESSION | EXPIRE | RAISE_LEVEL | ANNOUNCE)
+        matches!(kind, CONFIG | SNAPSHOT | OPEN_SESSION | CLOSE_SESSION | EXPIRE | RAISE_LEVEL | ANNOUNCE | DROP)
     }
 
     fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
@@ -447,7 +459,7 @@ impl Realm for Core {
                 self.tables[0].put(&[tag::CONFIG], payload);
                 Status::Ok
             }
-            SNAPSHOT => Status::Ok, // The command only marks a position in the log.
+            SNAPSHOT | DROP => Status::Ok,
             OPEN_SESSION => {
                 self.open_session(ctx, payload, effects);
                 return Progress::Done;
@@ -531,7 +543,7 @@ impl Realm for Core {
                     let level = value.try_into().map(u16::from_le_bytes);
                     self.level = level.map_err(|_| inconsistency_error("the feature level"))?;
                 }
-                tag::ANNOUNCEMENTS | tag::CONFIG | tag::BOOTS | tag::NEXT_SESSION_ID => {}
+                tag::ANNOUNCEMENTS | tag::CONFIG | tag::DROPPED | tag::BOOTS | tag::NEXT_SESSION_ID => {}
                 _ => return Err(inconsistency_error("a record of an unknown kind")),
             }
         }

@@ -17,6 +17,7 @@ mod guarded_put;
 mod import;
 mod lease;
 mod limits;
+pub(crate) mod loss;
 mod maintenance;
 #[cfg(any(test, feature = "testing"))]
 pub mod model;
@@ -431,6 +432,10 @@ impl Realm for Kv {
             self.timers.set(lease, lease::ttl_nanos(record.ttl_s), record.renewed_at);
         }
         Ok(())
+    }
+
+    fn on_dropped(&mut self, ranges: &[crate::loss::LostRange]) {
+        self.recount(ranges);
     }
 
     /// Renews a lease's timer. If authentication is enabled, returns true without renewing, because a keep-alive carries no user.

@@ -9,6 +9,7 @@ pub mod core;
 mod current_view;
 pub mod kv;
 mod level;
+pub mod loss;
 pub mod machine;
 pub mod precheck;
 pub mod register;
@@ -209,6 +210,9 @@ pub trait Realm {
 
     /// Rebuilds all derived state after the tables have been replaced.
     fn rebuild(&mut self) -> Result<(), InconsistentState>;
+
+    /// Makes the realm consistent again after these ranges were removed from its evictable table.
+    fn on_dropped(&mut self, _ranges: &[loss::LostRange]) {}
 
     /// Leader only: restarts the timer of a session or lease, without a log entry. Returns false if the session or lease is
     /// unknown or expiring.

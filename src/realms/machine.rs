@@ -1,6 +1,7 @@
 //! The replicated state machine, which combines all realms. The apply stage runs it, snapshots store it, and replicas compare its
 //! digest.
 
+mod loss;
 mod parts;
 
 use std::sync::Arc;
@@ -14,7 +15,9 @@ use quorate_state::{Command, Envelope, RealmId};
 use super::catalog::{self, Catalog};
 use super::core::{Admission, Core, RequestState};
 use super::kv::{self, Kv, ReadView};
-pub use super::level::{ADVERTISED_LEVEL, FEATURE_LEVEL, LIMITS_LEVEL, OLDEST_LEVEL, TEST_FEATURE_LEVEL};
+pub use super::level::{
+    ADVERTISED_LEVEL, FEATURE_LEVEL, LIMITS_LEVEL, OLDEST_LEVEL, STORAGE_LEVEL, TEST_FEATURE_LEVEL,
+};
 use super::register::Registers;
 use super::tree::{self, Tree};
 use super::v2::V2;
@@ -224,6 +227,9 @@ impl Machine {
                 }
             }
         }
+        if let Some(drop) = crate::loss::DropCommand::decode(command) {
+            self.end_drop(&drop.ranges);
+        }
         let ctx = &ApplyContext { level: self.core.level(), ..*ctx };
         let Some(target) = self.realm_mut(realm) else {
             return Err(HaltError::UnknownCommand { realm, kind });
@@ -402,6 +408,11 @@ impl Machine {
 
     /// Replaces all state with a snapshot's parts, given as (realm, table number, contents). Missing parts are empty.
     pub fn install(&mut self, parts: Vec<(u8, u8, LoadedPart)>) -> Result<(), InconsistentState> {
+        *self = Machine::from_parts(parts)?.rebuild()?;
+        Ok(())
+    }
+
+    fn from_parts(parts: Vec<(u8, u8, LoadedPart)>) -> Result<Machine, InconsistentState> {
         let mut machine = Machine::new();
         for (realm, table_index, part) in parts {
             let target = machine.realm_mut(realm);
@@ -416,11 +427,12 @@ impl Machine {
                 return Err(InconsistentState { realm: "machine", reason });
             }
         }
-        for (_, realm) in machine.realms_mut() {
-            realm.rebuild()?;
-        }
-        *self = machine;
-        Ok(())
+        Ok(machine)
+    }
+
+    fn rebuild(mut self) -> Result<Machine, InconsistentState> {
+        self.realms_mut().into_iter().try_for_each(|(_, realm)| realm.rebuild())?;
+        Ok(self)
     }
 
     /// Sets the cluster's members, which the leader publishes in `/zookeeper/config`.

@@ -7,14 +7,21 @@
 
 use quorate_state::{Command, Envelope, RealmId};
 
+use super::loss::Loss;
 use super::{Status, catalog, kv, register, tree, v2};
 
 /// The payload of the rejection entry for an oversized command. The entry for a full disk has an empty payload.
 const TOO_LARGE: &[u8] = &[1];
+/// The payload of the rejection entry for a command that needs lost keys.
+const LOST: &[u8] = &[2];
 
 /// The error that a rejection entry reports to the client.
 pub fn status(rejection: &Command<'_>) -> Status {
-    if rejection.payload == TOO_LARGE { Status::TooLarge } else { Status::DiskFull }
+    match rejection.payload {
+        TOO_LARGE => Status::TooLarge,
+        LOST => Status::Lost,
+        _ => Status::DiskFull,
+    }
 }
 
 /// Appends the rejection entry for a command that is too large for a batch.
@@ -27,6 +34,7 @@ pub fn write_too_large(envelope: Envelope, out: &mut Vec<u8>) {
 fn rejection_count(command: &Command<'_>) -> u32 {
     let kind = command.envelope.kind;
     match RealmId::from_byte(command.envelope.realm) {
+        _ if command.envelope.rejected_replies > 0 => 0,
         Some(RealmId::Kv) if kind == kv::move_state::MOVE => {
             u32::from(kv::move_state::MoveOp::adds_data(command.payload))
         }
@@ -42,6 +50,20 @@ fn rejection_count(command: &Command<'_>) -> u32 {
 
 /// Replaces each command that adds data with a rejection entry. Returns `None` if no command adds data.
 pub fn reject_growing_commands(commands: &[u8]) -> Option<Vec<u8>> {
+    replace_commands(commands, &[], rejection_count)
+}
+
+/// Replaces each command that needs lost keys with a rejection entry. Returns `None` if there is no such command. Members below
+/// `STORAGE_LEVEL` do not know the error, so it then reads as a full disk.
+pub fn reject_blocked_commands(commands: &[u8], losses: &[Loss], level: u16) -> Option<Vec<u8>> {
+    replace_commands(commands, if level >= crate::level::STORAGE_LEVEL { LOST } else { &[] }, |command| {
+        let is_kv_write = (command.envelope.realm, command.envelope.kind) == (RealmId::Kv as u8, kv::ops::WRITE);
+        let write = is_kv_write.then(|| kv::ops::Write::open(command.payload)).flatten();
+        u32::from(losses.iter().any(|loss| loss.blocks(command))) * write.map_or(1, |write| write.ops.len() as u32)
+    })
+}
+
+fn replace_commands(commands: &[u8], reason: &[u8], rejection_count: impl Fn(&Command<'_>) -> u32) -> Option<Vec<u8>> {
     if Command::decode_all(commands).all(|command| rejection_count(&command) == 0) {
         return None;
     }
@@ -51,10 +73,7 @@ pub fn reject_growing_commands(commands: &[u8]) -> Option<Vec<u8>> {
         let end = commands.len() - rest.len();
         match rejection_count(&command) {
             0 => out.extend_from_slice(&commands[offset..end]),
-            rejected_replies => {
-                let rejection = Envelope { rejected_replies, ..command.envelope };
-                Command::encode(rejection, &mut out, |_| {}).expect("the payload is empty");
-            }
+            rejected_replies => Envelope { rejected_replies, ..command.envelope }.write(reason, &mut out),
         }
         offset = end;
     }

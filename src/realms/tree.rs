@@ -19,6 +19,7 @@ mod export;
 pub mod import;
 pub mod jute;
 pub mod keeper;
+pub(crate) mod loss;
 #[cfg(any(test, feature = "testing"))]
 pub mod model;
 pub mod multi;
@@ -305,6 +306,10 @@ impl Realm for Tree {
         self.zxid = u64_at(0);
         self.settings = Settings::from_byte(record[16]);
         self.store.rebuild().map_err(inconsistency_error)
+    }
+
+    fn on_dropped(&mut self, _: &[crate::loss::LostRange]) {
+        self.restore_invariants();
     }
 
     fn keep_alive(&mut self, id: u64, now: Nanos) -> bool {

@@ -286,8 +286,8 @@ impl Replica {
         // contact it.
         if !has_other_voters && !self.config().members().is_empty() && self.install.is_none() {
             self.effects.push(Effect::Halt(format!(
-                "{reason}; there is no other voter to take a copy from. Nothing was removed: restore the file from a copy, or \
-                 restore a backup"
+                "{reason}; there is no other voter to take a copy from. Nothing was removed: restore the file from a copy, \
+                 restore a backup, or save what is readable with `quorate salvage`"
             )));
             return;
         }

@@ -12,6 +12,7 @@ mod heatmap;
 mod http;
 pub mod json;
 mod latencies;
+mod lost;
 mod member_status;
 mod members;
 mod moves;

@@ -4,7 +4,7 @@ use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
 use std::sync::Arc;
 
-use quorate_base::ports::{BlockingDisk, DiskFault, File, PageReader, TempFile};
+use quorate_base::ports::{BlockingDisk, CommandPosition, DiskFault, File, PageReader, TempFile};
 use quorate_base::{Block, PAGE};
 use rustix::fs::{Mode, OFlags};
 
@@ -92,14 +92,21 @@ impl PageReader for DataDir {
 
     /// Re-executes the binary. The process keeps its pid, so a supervisor does not notice. For peers and for recovery, the
     /// restart is equivalent to a crash. If the restart fails, the process exits with the status for damaged data.
-    fn restart(&self, reason: &str) {
+    fn restart(&self, reason: &str, command: Option<CommandPosition>) {
         tracing::error!("{reason}; starting again, to load an older checkpoint or to fetch the state from a peer");
         crate::threads::unpin();
-        let failure = crate::memory::reexec_command().env(LOAD_ALL_ENV, "1").exec();
+        let value = command.map_or("1".into(), |command| format!("{}:{}", command.index, command.offset));
+        let failure = crate::memory::reexec_command().env(LOAD_ALL_ENV, value).exec();
         tracing::error!(
             "cannot execute the binary again: {failure}; start this node with {LOAD_ALL_ENV}=1 in its environment"
         );
         std::process::exit(crate::ExitStatus::DamagedData as i32);
+    }
+
+    fn interrupted_command(&self) -> Option<CommandPosition> {
+        let value = std::env::var(LOAD_ALL_ENV).ok()?;
+        let (index, offset) = value.split_once(':')?;
+        Some(CommandPosition { index: quorate_base::Index(index.parse().ok()?), offset: offset.parse().ok()? })
     }
 
     fn create_temp_file(&self) -> Option<Arc<dyn TempFile>> {

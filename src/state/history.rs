@@ -65,7 +65,10 @@ impl Iterator for FrozenHistory {
 
     fn next(&mut self) -> Option<Arc<Block>> {
         let block = self.blocks.pop_front()?;
-        if block.is_evicted() { self.paging.read(&block, OnDamage::Wait).map(Arc::new) } else { Some(block) }
+        if !block.is_evicted() {
+            return Some(block);
+        }
+        Some(self.paging.read(&block, OnDamage::Wait).unwrap_or_else(|error| block.substitute(error)).into())
     }
 }
 

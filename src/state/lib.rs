@@ -9,6 +9,7 @@ pub mod checkpoint;
 pub mod command;
 pub mod history;
 mod location;
+pub mod loss;
 pub mod snapshot;
 pub mod table;
 pub mod timers;

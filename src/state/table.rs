@@ -19,6 +19,7 @@ mod key;
 mod leaf;
 mod leaf_requests;
 mod load;
+mod lost;
 mod page;
 mod page_pool;
 mod paging;
@@ -190,6 +191,7 @@ impl Table {
             let index = node.find(key);
             rank += node.children.record_count(index);
             match &node.children {
+                _ if index > 0 && node.upper_bound(index - 1) == Some(key) => return rank,
                 Children::Leaves(leaves) => return rank + rank_in_leaf(&leaves[index]),
                 Children::Inners(inners) => node = &inners[index],
             }

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::Poll;
 
-use quorate_base::ports::{DiskFault, File, PageReader};
-use quorate_base::{BlockMut, Nanos};
+use quorate_base::ports::{CommandPosition, DiskFault, File, PageReader};
+use quorate_base::{BlockMut, Index, Nanos};
 use quorate_journal::pages::Root;
 use quorate_state::checkpoint::{CorruptionError, LeafReader};
+use quorate_state::loss::Unreadable;
 use quorate_state::table::{LeafRequest, OnDamage};
 
 use crate::CheckpointConfig;
@@ -64,18 +64,25 @@ impl LeafReader for BlockingLeafReader {
         read_blocking(&self.root, position, len, |file, offset, buf| self.reader.read(file, offset, buf))
     }
 
-    fn repair(&self, leaf: LeafRequest, on_damage: OnDamage) -> Poll<Option<Vec<u8>>> {
+    fn repair(&self, leaf: LeafRequest, on_damage: OnDamage) -> Option<Result<Vec<u8>, Unreadable>> {
         for _ in 0..REPAIR_POLLS_MAX {
             let result = self.volume.poll_repair(&self.root, leaf);
-            if result.is_ready() || on_damage == OnDamage::Retry {
+            if result != Some(Err(Unreadable::Repairing)) || on_damage == OnDamage::Retry {
                 return result;
             }
             (self.sleep)(REPAIR_POLL_INTERVAL);
         }
-        Poll::Ready(None)
+        None
     }
 
     fn on_fatal_damage(&self, error: &CorruptionError) {
-        self.reader.restart(&format!("the checkpoint at {} is damaged: {error}", self.root.index));
+        let command = CommandPosition {
+            index: Index(self.volume.command_index.read()),
+            offset: self.volume.command_offset.read(),
+        };
+        self.reader.restart(
+            &format!("the checkpoint at {} is damaged: {error}", self.root.index),
+            (command.index.0 > 0).then_some(command),
+        );
     }
 }

@@ -35,6 +35,8 @@ pub struct Checkpointer {
     /// The number of `CheckpointStarted` messages that the order stage has not confirmed.
     unconfirmed_starts: usize,
     is_sole_voter: bool,
+    /// If set, further checkpoints would not replace the damaged extents.
+    pub has_lost_leaves: bool,
     /// The last `DirtyLimit` that was sent to the apply stage.
     dirty_limit: u64,
 }
@@ -94,7 +96,7 @@ impl Checkpointer {
 
     /// Requests a checkpoint to replace the damaged extents.
     pub fn request_repair(&mut self) {
-        self.schedule.is_requested |= self.active.is_none() && self.index.damaged_count() > 0;
+        self.schedule.is_requested |= self.active.is_none() && self.index.damaged_count() > 0 && !self.has_lost_leaves;
     }
 
     /// Resumes the writer after a leaf has been loaded or found damaged.
@@ -274,7 +276,7 @@ impl Checkpointer {
         self.root = Some(root.clone());
         self.schedule.on_disk(base.index);
         self.schedule.has_failed = false;
-        if self.index.damaged_count() > 0 && !self.schedule.is_requested {
+        if self.index.damaged_count() > 0 && !self.has_lost_leaves && !self.schedule.is_requested {
             self.schedule.retry_later(cx.now, written_bytes);
         }
         let elapsed = cx.now.since(self.schedule.started_at);

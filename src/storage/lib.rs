@@ -26,6 +26,7 @@ mod pager;
 mod pages;
 mod reads;
 mod repair;
+pub mod salvage;
 mod scrubber;
 pub mod snapshot_files;
 mod stage;

@@ -14,7 +14,7 @@ use quorate_state::snapshot::LoadedPart;
 
 use crate::CheckpointConfig;
 use crate::blocking_reads::read_blocking;
-use crate::message::LoadedState;
+use crate::message::{LoadKind, LoadedState};
 use crate::reads::ReadScheduler;
 use crate::stage::Context;
 
@@ -27,8 +27,7 @@ pub struct LoadedCheckpoint {
 /// A request to replace the state with a checkpoint.
 pub struct Load {
     pub base: Base,
-    /// Whether the checkpoint was on this disk at startup.
-    pub is_local: bool,
+    pub kind: LoadKind,
     /// Whether the apply stage has stopped serving, so that the load may begin.
     pub is_paused: bool,
     pub has_dropped_state: bool,
@@ -47,13 +46,16 @@ pub enum LoadError {
 }
 
 impl Load {
-    pub fn new(base: Base, root: Arc<Root>, is_local: bool) -> Load {
+    pub fn new(base: Base, root: Arc<Root>, kind: LoadKind) -> Load {
         let reads = ReadScheduler::new(root);
-        Load { base, is_local, is_paused: false, has_dropped_state: false, reads, opener: None, read_error: None }
+        Load { base, kind, is_paused: false, has_dropped_state: false, reads, opener: None, read_error: None }
     }
 
     pub fn on_read(&mut self, cx: &mut Context, read_id: u64, bytes: &[u8]) {
         if let Some(opener) = self.opener.as_deref_mut().filter(|_| self.read_error.is_none()) {
+            if self.kind == LoadKind::LastResort && opener.lost_offsets != cx.reads.lost_offsets {
+                opener.lost_offsets.clone_from(&cx.reads.lost_offsets);
+            }
             self.read_error = self.reads.on_read(opener, &mut cx.reads, read_id, bytes).err();
         }
     }
@@ -70,8 +72,8 @@ impl Load {
             Some(opener) => opener,
             None => {
                 let leaf_mode = self.leaf_mode(&cx.config);
-                // A full check follows a failed repair. It keeps no leaf, so a repair now would only hide the damage.
-                self.reads.repairs = leaf_mode != LeafMode::Verify;
+                // A full check follows a failed repair. It first looks for a checkpoint that needs none.
+                self.reads.repairs = leaf_mode != LeafMode::Verify || self.kind == LoadKind::LastResort;
                 let mut opener = Box::new(open(&root, leaf_mode)?);
                 opener.history_bytes_max = cx.config.reader.as_ref().map(|_| cx.config.limits.memory_budget / 4);
                 opener
@@ -85,7 +87,7 @@ impl Load {
             self.opener = Some(opener);
             return Ok(None);
         }
-        let (state, index) = build_state(self.base, *opener, cx.config.leaf_reader(&root))?;
+        let (state, index) = build_state(self.base, *opener, cx.config.leaf_reader(&root), Machine::install)?;
         Ok(Some(LoadedCheckpoint { state, index, root }))
     }
 
@@ -93,21 +95,23 @@ impl Load {
         let is_large =
             self.reads.root.total_bytes() > config.limits.large_state_bytes.min(config.limits.memory_budget / 2);
         match &config.reader {
-            Some(reader) if self.is_local && reader.needs_full_check() => LeafMode::Verify,
+            Some(_) if self.kind == LoadKind::LastResort => LeafMode::Verify,
+            Some(reader) if self.kind == LoadKind::Local && reader.needs_full_check() => LeafMode::Verify,
             Some(_) if is_large => LeafMode::Lazy,
             _ => LeafMode::Load,
         }
     }
 }
 
-fn open(root: &Root, leaf_mode: LeafMode) -> Result<CheckpointOpener, CorruptionError> {
+pub(crate) fn open(root: &Root, leaf_mode: LeafMode) -> Result<CheckpointOpener, CorruptionError> {
     CheckpointOpener::new(&root.manifest, root.extent_bytes, root.extents.iter().map(|extent| extent.number), leaf_mode)
 }
 
-fn build_state(
+pub(crate) fn build_state(
     base: Base,
     opener: CheckpointOpener,
     leaf_reader: Option<Arc<dyn LeafReader>>,
+    install: impl FnOnce(&mut Machine, Vec<(u8, u8, LoadedPart)>) -> Result<(), InconsistentState>,
 ) -> Result<(LoadedState, CheckpointIndex), LoadError> {
     let OpenedCheckpoint { mut parts, checkpoint, saved_tables } = opener.finish()?;
     // Attach the leaf reader before `install`, because a realm may read records while it rebuilds its indexes.
@@ -122,7 +126,7 @@ fn build_state(
         }
     }
     let mut machine = Machine::new();
-    machine.install(parts)?;
+    install(&mut machine, parts)?;
     Ok((LoadedState { base, machine, saved_tables }, checkpoint))
 }
 
@@ -143,7 +147,7 @@ pub fn load(
                 .or_else(|error| try_read(request.second_copy().ok_or(error)?))?;
         }
         if !opener.has_work() {
-            return Ok(build_state(base, opener, None)?.0.machine);
+            return Ok(build_state(base, opener, None, Machine::install)?.0.machine);
         }
         opener.step()?;
     }

@@ -22,12 +22,11 @@ use crate::LoadError;
 /// A message from the order stage to the storage stage.
 #[derive(Debug)]
 pub enum StorageIn {
-    /// Replace the state with the checkpoint at `base`. `is_local` means that the checkpoint was on this disk at startup. The apply
-    /// stage reports success, and this stage reports failure.
+    /// Replace the state with the checkpoint at `base`. The apply stage reports success, and this stage reports failure.
     Load {
         base: Base,
         root: Arc<Root>,
-        is_local: bool,
+        kind: LoadKind,
     },
     /// Begin a checkpoint, unless one with an index greater than `newer_than` has already begun.
     Checkpoint {
@@ -79,6 +78,15 @@ pub enum StorageIn {
         id: u64,
         bytes: Vec<u8>,
     },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LoadKind {
+    /// The checkpoint was on this disk at startup.
+    Local,
+    /// No local checkpoint is intact. The load skips the leaves that are damaged on all members.
+    LastResort,
+    Received,
 }
 
 /// A message from the storage stage to the order stage.
@@ -170,11 +178,21 @@ pub enum StateRequest {
     MarkForRewrite(Vec<IndexedLeaf>),
     /// No peer has supplied the damaged leaf at this offset in time.
     RepairOverdue(u64),
+    /// No member has a damaged leaf, but an older checkpoint and the log may rebuild it after a restart.
+    Restart,
+    /// These leaves are damaged on all members. After a load, an empty list follows only when its repairs have ended.
+    Lost(Vec<IndexedLeaf>),
     /// Find the leaves for a peer's request. The response is `Found`, with the same id.
     Find(u64, RepairRequest),
 }
 
 impl StateRequest {
+    /// Whether the request may run before earlier ones, and even if a rollback then undoes it. Queries may wait for these requests.
+    pub fn can_overtake(&self) -> bool {
+        use StateRequest::*;
+        matches!(self, Install { .. } | RepairOverdue(_) | Restart | Lost(_) | Find(..))
+    }
+
     /// The size of the leaves that this message adds to the state.
     pub fn leaf_bytes(&self) -> usize {
         if let StateRequest::Install { leaves, .. } = self { leaves.size_bytes() } else { 0 }

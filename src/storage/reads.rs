@@ -25,6 +25,8 @@ pub struct PageReads {
     pub repairs: Vec<(u64, DamagedRange)>,
     /// The extents in which reads have found damage. The next checkpoint replaces them.
     pub damaged_extents: BTreeSet<Extent>,
+    /// The offsets of the leaves whose records every member has reported as damaged. A load resets this set.
+    pub lost_offsets: BTreeSet<u64>,
 }
 
 /// A byte range of a checkpoint that holds at least one damaged leaf or history block.

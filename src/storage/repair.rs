@@ -31,6 +31,9 @@ const REPORTED_LOCATIONS_MAX: usize = 8;
 /// The longest pause after a failed repair.
 const BACKOFF_MAX: Nanos = Nanos(60_000_000_000);
 
+/// The response of a member whose copy of the requested records is damaged too. No leaf has these bytes.
+const DAMAGED_RESPONSE: &[u8] = &[0];
+
 #[derive(Default)]
 pub struct LeafRepairer {
     /// Leaves in damaged extents that are not yet marked for rewriting by the next checkpoint, keyed by offset.
@@ -46,6 +49,10 @@ pub struct LeafRepairer {
     /// When to check the leaves in `suspects` again.
     next_check_at: Nanos,
     next_timeout_check_at: Nanos,
+    /// The offsets in the last `StateRequest::Lost`.
+    reported_offsets: Option<Vec<u64>>,
+    /// Whether the state comes from a load of kind `LastResort`, so that a restart would rebuild nothing.
+    pub is_last_resort: bool,
 }
 
 struct CorruptLeaf {
@@ -89,6 +96,7 @@ impl LeafRepairer {
             });
             checkpointer.wake();
         }
+        self.report_losses(cx, checkpointer);
         let index = &mut checkpointer.index;
         if self.suspects.is_empty() && self.corrupt_leaves.is_empty() && !index.is_searching() {
             return Nanos::MAX;
@@ -121,6 +129,31 @@ impl LeafRepairer {
             checkpointer.request_repair();
         }
         if is_searching && self.suspects.len() < SUSPECTS_MAX { cx.now } else { cx.now.plus(RETRY_INTERVAL) }
+    }
+
+    fn report_losses(&mut self, cx: &mut Context, checkpointer: &mut Checkpointer) {
+        let offsets = cx.reads.lost_offsets.iter().filter(|offset| self.corrupt_leaves.contains_key(offset));
+        let leaves = Vec::from_iter(offsets.filter_map(|offset| self.suspects.get(offset)));
+        let offsets = Some(Vec::from_iter(leaves.iter().map(|leaf| leaf.offset())));
+        let is_repairing = !self.suspects.is_empty() || checkpointer.index.is_searching();
+        if offsets == self.reported_offsets || self.reported_offsets.is_none() && leaves.is_empty() && is_repairing {
+            return;
+        }
+        let may_rebuild = |leaf: &&IndexedLeaf| {
+            let lacks_leaf = |root: Arc<Root>| {
+                root.index < checkpointer.schedule.newest_index
+                    && root.extent(leaf.offset() / root.extent_bytes).is_none()
+            };
+            cx.config.volume.has_whole_log.read() > 0 || cx.pages.roots().any(lacks_leaf)
+        };
+        checkpointer.has_lost_leaves = !leaves.is_empty();
+        let request = match !self.is_last_resort && leaves.iter().any(may_rebuild) {
+            true => StateRequest::Restart,
+            false => StateRequest::Lost(leaves.into_iter().cloned().collect()),
+        };
+        cx.send_to_apply(request);
+        checkpointer.request_repair();
+        self.reported_offsets = offsets;
     }
 
     /// Handles the response to `MarkForRewrite`. The leaves that remain are evicted, and must be read first.

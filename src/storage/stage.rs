@@ -12,7 +12,7 @@ use crate::CheckpointConfig;
 use crate::checkpointer::Checkpointer;
 use crate::disk::{DiskQueue, Op};
 use crate::loader::{Load, LoadedCheckpoint};
-use crate::message::{StateEvent, StateRequest, StorageIn, StorageOut};
+use crate::message::{LoadKind, StateEvent, StateRequest, StorageIn, StorageOut};
 use crate::pager::Pager;
 use crate::pages::PageWriter;
 use crate::reads::PageReads;
@@ -160,13 +160,14 @@ impl Storage {
     fn on_message(&mut self, message: StorageIn) {
         let cx = &mut self.cx;
         match message {
-            StorageIn::Load { base, root, is_local } => {
+            StorageIn::Load { base, root, kind } => {
                 // A transfer continues after the load of a local checkpoint.
-                if !is_local {
+                if kind == LoadKind::Received {
                     self.receiver.cancel(cx);
                 }
                 assert!(self.load.is_none(), "two checkpoints are loaded at once");
-                self.load = Some(Load::new(base, root, is_local));
+                self.load = Some(Load::new(base, root, kind));
+                cx.reads.lost_offsets.clear();
                 cx.send_to_apply(StateRequest::Pause(base));
             }
             StorageIn::Checkpoint { newer_than } => self.checkpointer.schedule.request(newer_than),
@@ -207,7 +208,8 @@ impl Storage {
                 let load = self.load.as_mut().expect("only a load pauses the apply stage");
                 load.is_paused = true;
                 // Memory may be too low for the inner nodes of two states.
-                load.has_dropped_state = has_state && !load.is_local && checkpointer.schedule.progress.is_memory_low;
+                load.has_dropped_state =
+                    has_state && load.kind == LoadKind::Received && checkpointer.schedule.progress.is_memory_low;
                 if load.has_dropped_state {
                     self.replace_state(None);
                 }
@@ -284,7 +286,8 @@ impl Storage {
             deadline = deadline.min(self.receiver.poll(cx, checkpointer));
         }
         deadline = deadline.min(self.repairer.poll(cx, checkpointer, &mut self.pager));
-        deadline = deadline.min(self.fetcher.poll(cx, &mut self.repair_server, self.load.is_some()));
+        deadline =
+            deadline.min(self.fetcher.poll(cx, &mut self.repair_server, self.load.as_ref().map(|load| load.kind)));
         deadline = deadline.min(self.repair_server.poll(cx, checkpointer));
         deadline = deadline.min(self.poll_checkpoint());
 
@@ -316,13 +319,14 @@ impl Storage {
 
     fn poll_load(&mut self) -> Nanos {
         let Some(load) = self.load.as_mut().filter(|load| load.is_paused) else { return Nanos::MAX };
-        let (base, has_dropped_state) = (load.base, load.has_dropped_state);
+        let (base, kind, has_dropped_state) = (load.base, load.kind, load.has_dropped_state);
         match load.step(&mut self.cx) {
             Ok(None) => return if load.has_work() { self.cx.now } else { Nanos::MAX },
             Ok(Some(loaded)) => {
                 tracing::info!(index = %base.index, "the state is loaded from its checkpoint");
                 self.receiver.needs_full_state = false;
                 self.replace_state(Some(loaded));
+                self.repairer.is_last_resort = kind == LoadKind::LastResort;
             }
             Err(error) => {
                 self.receiver.needs_full_state |= self.checkpointer.root.is_some();

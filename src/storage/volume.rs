@@ -4,10 +4,10 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::task::Poll;
 
 use quorate_journal::pages::Root;
 use quorate_observe::{Buckets, Counter, counters};
+use quorate_state::loss::{LostRange, Unreadable};
 use quorate_state::table::LeafRequest;
 
 /// The maximum bytes of repaired leaves that are kept for other readers, not counting the newest leaf.
@@ -37,6 +37,8 @@ counters! {
         damaged_extents: Gauge,
         /// Unreadable leaves that are waiting for repair from a peer.
         damaged_leaves: Gauge,
+        /// Key ranges of which no member has an intact copy.
+        lost_ranges: Gauge,
         /// Damaged leaves that were repaired with a peer's records.
         repaired_leaves: Total,
         /// Bytes that peers have sent for repairs.
@@ -82,6 +84,11 @@ pub struct VolumeStats {
     /// The number of other members.
     pub peer_count: Counter,
     pub connected_peer_count: Counter,
+    /// 1 if the log still begins with the first batch.
+    pub has_whole_log: Counter,
+    /// The position of the command that is being applied. The index is 0 between commands, and while nothing is evicted.
+    pub command_index: Counter,
+    pub command_offset: Counter,
     /// 1 while the apply stage waits, because memory is used up and no checkpoint can free any.
     pub is_out_of_memory: Counter,
     pub checkpoints: CheckpointCounters,
@@ -107,8 +114,9 @@ pub struct DamagedLeaves {
     pub reported: Vec<(Arc<Root>, LeafRequest)>,
     /// The reported leaves whose repair has not ended.
     pending: Vec<LeafRequest>,
-    /// The reported leaves for which no copy was found.
-    pub(crate) failed: Vec<LeafRequest>,
+    /// The reported leaves for which no copy was found. The flag is set if the records are damaged on all members.
+    pub(crate) failed: Vec<(LeafRequest, bool)>,
+    pub lost_ranges: Vec<LostRange>,
     /// The most recently repaired leaves. Read views need these copies, because they still refer to the damaged locations.
     repaired: VecDeque<(LeafRequest, Vec<u8>)>,
 }
@@ -124,12 +132,12 @@ impl DamagedLeaves {
             self.repaired.pop_back();
         }
         self.repaired.push_front((leaf, bytes));
-        self.failed.retain(|other| *other != leaf);
+        self.failed.retain(|(other, _)| *other != leaf);
     }
 
-    pub(crate) fn end_report(&mut self, leaf: LeafRequest, is_repaired: bool) {
+    pub(crate) fn end_report(&mut self, leaf: LeafRequest, is_repaired: bool, is_lost: bool) {
         self.pending.retain(|other| *other != leaf);
-        self.failed.extend((!is_repaired).then_some(leaf));
+        self.failed.extend((!is_repaired).then_some((leaf, is_lost)));
     }
 }
 
@@ -147,18 +155,25 @@ impl VolumeStats {
     }
 
     /// See `LeafReader::repair`.
-    pub(crate) fn poll_repair(&self, root: &Arc<Root>, leaf: LeafRequest) -> Poll<Option<Vec<u8>>> {
+    pub(crate) fn poll_repair(&self, root: &Arc<Root>, leaf: LeafRequest) -> Option<Result<Vec<u8>, Unreadable>> {
         let mut damage = self.damage();
-        let bytes = damage.find_repaired(leaf);
-        if bytes.is_some() || damage.failed.extract_if(.., |other| *other == leaf).count() > 0 {
-            return Poll::Ready(bytes);
+        if let Some(bytes) = damage.find_repaired(leaf) {
+            return Some(Ok(bytes));
+        }
+        if let Some(range) =
+            damage.lost_ranges.iter().find(|range| range.checksum == { leaf.leaf_ref.location.checksum })
+        {
+            return Some(Err(Unreadable::Lost(Some(range.clone().into()))));
+        }
+        if let Some((_, is_lost)) = damage.failed.iter().find(|(other, _)| *other == leaf) {
+            return is_lost.then_some(Err(Unreadable::Lost(None)));
         }
         if !damage.pending.contains(&leaf) {
             damage.pending.push(leaf);
             damage.reported.push((root.clone(), leaf));
             self.has_damage_reports.store(true, Ordering::Release);
         }
-        Poll::Pending
+        Some(Err(Unreadable::Repairing))
     }
 
     pub fn damage(&self) -> MutexGuard<'_, DamagedLeaves> {

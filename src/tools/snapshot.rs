@@ -3,6 +3,7 @@
 
 mod backup;
 mod replay;
+pub mod salvage;
 mod save;
 mod standalone;
 

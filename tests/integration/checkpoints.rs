@@ -107,11 +107,8 @@ fn single_node_checkpoints_incrementally_and_reports_damage() {
     let mut client = start_and_connect(&mut server);
     wait_until("the damage is found", || checkpoint_counter(&server, "damaged_leaves") == 1);
     assert!(server.status()["damaged_locations"][0].as_str().unwrap().starts_with("pages-00000 at offset 104"));
-    // The node serves the other keys, and exits when a client needs the damaged key.
-    let served_keys = (0..KEYS).take_while(|key| client.get(&key.to_be_bytes()).is_ok()).count();
-    assert!((150..250).contains(&served_keys), "{served_keys}");
-    assert!(!server.await_exit().success());
-    assert_contains(&server.log(), &["starting again", "restore a backup"]);
+    assert_eq!((0..KEYS).filter(|key| client.get(&key.to_be_bytes()).is_err()).count(), 1);
+    assert_eq!(checkpoint_counter(&server, "lost_ranges"), 1);
 }
 
 /// Restores the snapshot into `data`, and checks that a node can serve it with a memory budget of half the state's size.

@@ -11,11 +11,11 @@ use testkit::{Cluster, Node, Server, poll_until, quorate, temp_dir, wait_until};
 
 use crate::checkpoints::{checkpoint_counter, make_checkpoint};
 
-fn value(key: u32, bytes: usize) -> Vec<u8> {
+pub fn value(key: u32, bytes: usize) -> Vec<u8> {
     format!("<value {key:08}>").repeat(bytes / 16).into_bytes()
 }
 
-fn write_values(client: &mut Client, key_count: u32, bytes: usize) {
+pub fn write_values(client: &mut Client, key_count: u32, bytes: usize) {
     (0..key_count).for_each(|key| _ = client.put(&key.to_be_bytes(), &value(key, bytes)).unwrap());
 }
 
@@ -27,7 +27,7 @@ fn check_values(node: &Node, key_count: u32, bytes: usize) {
 }
 
 /// Flips bits in every copy of these keys' values in the first page file. The values must have more than 512 bytes.
-fn damage_values(node: &Node, keys: &[u32]) {
+pub fn damage_values(node: &Node, keys: &[u32]) {
     let path = node.data.join("pages-00000");
     let (bytes, file) = (fs::read(&path).unwrap(), fs::File::options().write(true).open(&path).unwrap());
     for needle in keys.iter().map(|key| value(*key, 48)) {
@@ -44,8 +44,13 @@ fn call_etcd(node: &Node, path: &str, request: &[u8]) -> Vec<u8> {
     EtcdClient::connect(node.address("etcd"), None).unwrap().call(path, request).unwrap()
 }
 
+pub fn call_consul(node: &Node, call: &str, body: &[u8]) -> testkit::http::Response {
+    let stream = testkit::connect(node.address("consul"), None, Duration::from_secs(60)).unwrap();
+    testkit::http::request_on(stream, call, "", body).unwrap()
+}
+
 /// Makes the node drop the log that it has now.
-fn recycle_log(node: &Node) {
+pub fn recycle_log(node: &Node) {
     let last_index = node.status()["last"].as_u64();
     call_etcd(node, "/etcdserverpb.Maintenance/Defragment", &[]);
     wait_until("the log is recycled", || node.status()["base"].as_u64() > last_index);
@@ -151,4 +156,30 @@ fn a_follower_that_cannot_write_checkpoints_keeps_the_memory_budget() {
     check_values(&follower, 4000, 64 << 10);
     let peak_mib = follower.memory_kib("VmHWM") >> 10;
     assert!(peak_mib <= 147, "{peak_mib} MiB were resident");
+}
+
+#[test]
+#[ignore = "slow: writes a state of 300 MiB"]
+fn consul_keys_are_evicted() {
+    let dir = temp_dir();
+    let mut server = Server::new(&dir.join("node"));
+    server.listen("consul").set("memory", "160M").start();
+    for key in 0..2400 {
+        assert_eq!(call_consul(&server, &format!("PUT /v1/kv/a/{key}"), &value(key, 128 << 10)).text(), "true");
+    }
+    let failing_txn = br#"[{"KV":{"Verb":"delete-tree","Key":"a/"}},{"KV":{"Verb":"get","Key":"missing"}}]"#;
+    for round in 0..2 {
+        assert!(call_consul(&server, "PUT /v1/txn", failing_txn).ok().is_none());
+        for key in (0..2400).step_by(3) {
+            assert!(call_consul(&server, &format!("GET /v1/kv/a/{key}?raw"), b"").body == value(key, 128 << 10));
+        }
+        assert_eq!(call_consul(&server, "GET /v1/kv/a/?keys", b"").text().matches("a/").count(), 2400);
+        if round == 1 {
+            assert_eq!(call_consul(&server, "DELETE /v1/kv/a/?recurse", b"").text(), "true");
+        }
+        let peak_mib = server.memory_kib("VmHWM") >> 10;
+        assert!(peak_mib <= 184, "{peak_mib} MiB were resident");
+        server.kill();
+        server.start();
+    }
 }

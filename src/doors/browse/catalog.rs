@@ -91,6 +91,9 @@ pub fn entries(catalog: &State, PageQuery { target, after, .. }: &PageQuery) -> 
     for (key, entry) in entries.by_ref().take(ROWS_MAX) {
         rows.push(entry_row(&key, &entry));
         last_key = key;
+        if catalog.should_pause() {
+            break;
+        }
     }
     page_json(rows, &last_key, entries.next().is_some())
 }

@@ -185,7 +185,10 @@ impl Reply {
         while let Some(SortedRow { key: row_key, record, .. }) = cursor.sorted_rows.get_mut(cursor.sorted_position)
             && cursor.row_count < limit
         {
-            if remaining_rows == 0 || body.len() + cursor.matched_bytes - start_bytes >= BYTES_PER_TURN {
+            if remaining_rows == 0
+                || body.len() + cursor.matched_bytes - start_bytes >= BYTES_PER_TURN
+                || source.table.should_pause()
+            {
                 return Ok(Progress::Continue);
             }
             remaining_rows -= 1;
@@ -200,7 +203,10 @@ impl Reply {
                 if !table_key.starts_with(&source.prefix) || cursor.row_count == limit {
                     break 'seek;
                 }
-                if remaining_rows == 0 || body.len() + cursor.matched_bytes - start_bytes >= BYTES_PER_TURN {
+                if remaining_rows == 0
+                    || body.len() + cursor.matched_bytes - start_bytes >= BYTES_PER_TURN
+                    || source.table.should_pause()
+                {
                     cursor.next_key = table_key.to_vec();
                     return Ok(Progress::Continue);
                 }
@@ -232,7 +238,7 @@ impl Reply {
                 break;
             }
             let row_key = table_key.to_vec();
-            if index == ROWS_PER_TURN {
+            if index == ROWS_PER_TURN || source.table.should_pause() {
                 *next_key = row_key;
                 return Progress::Continue;
             }
@@ -280,7 +286,7 @@ impl Reply {
                 break;
             }
             table_key.copy_to(&mut key);
-            if index == SCANS_PER_TURN {
+            if index == SCANS_PER_TURN || source.table.should_pause() {
                 *next_key = key;
                 return None;
             }

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use quorate_base::Nanos;
 use quorate_door::ClusterView;
 use quorate_realms::catalog::State;
+use quorate_realms::loss::Unreadable;
 
 use crate::config::Config;
+use crate::error::ApiError;
 use crate::permissions;
 use crate::progress::{Progress, ReadResult};
 use crate::reply::{Encoding, Reply};
@@ -34,8 +36,32 @@ impl LongResponse {
     pub fn step(&mut self, config: &Config, cluster_view: &ClusterView) -> ReadResult {
         let Action::Read(handler) = routes::action(&self.request) else { return Ok(Progress::Done) };
         let context = permissions::authorize(&self.request, config, cluster_view, &self.state)?;
-        let result = handler(&self.request, &context, &self.state, &mut self.reply);
+        let result = run_step(
+            &self.state,
+            &mut self.reply,
+            self.encoding.is_some(),
+            context.caller.is_some(),
+            |state, reply| handler(&self.request, &context, state, reply),
+        );
         self.reply.report_filtered(&self.request, &context);
         result
     }
+}
+
+/// Runs one step of a read handler. If it meets a damaged page, the response starts again after the repair, unless a part of it
+/// has been sent.
+pub fn run_step(
+    state: &State,
+    reply: &mut Reply,
+    is_partly_sent: bool,
+    has_acls: bool,
+    handler: impl FnOnce(&State, &mut Reply) -> ReadResult,
+) -> ReadResult {
+    state.read_step(|state| handler(state, reply)).unwrap_or_else(|error| {
+        *reply = Reply::default();
+        match error {
+            Unreadable::Repairing if !is_partly_sent => Ok(Progress::Continue),
+            error => Err(ApiError::new(500, error.for_client(has_acls).to_string())),
+        }
+    })
 }

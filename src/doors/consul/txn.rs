@@ -205,7 +205,9 @@ pub fn run_read_only(request: &Request, context: &Context<'_>, state: &State, re
         reply.add_header("X-Consul-Lastcontact", "0");
         let (mut fields, mut failures) = (FieldReader(&ops.payload), Vec::new());
         for (index, op) in (0..).zip(std::iter::from_fn(|| Op::take(&mut fields))) {
-            let authorizer = &context.authorizer;
+            // A separate view frees the evicted leaf of each operation.
+            let (authorizer, view) = (&context.authorizer, state.should_pause().then(|| state.view()));
+            let state = view.as_ref().unwrap_or(state);
             let result = state.authorize(authorizer, &op).and_then(|()| execute_read(state, authorizer, &op, |_| {}));
             failures.extend(result.err().map(|error| (index, error)));
         }
@@ -235,7 +237,7 @@ fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> 
     };
     let (mut fields, len_max, mut visits) = (FieldReader(&ops[*op_offset..]), body.len() + BYTES_PER_TURN, 0);
     while let Some(op) = Op::take(&mut fields) {
-        if body.len() >= len_max {
+        if body.len() >= len_max || state.should_pause() {
             return Progress::Continue;
         }
         if let Op::Key(Verb::GetTree, prefix, _) = op {
@@ -243,7 +245,7 @@ fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> 
             // filtered the results.
             let limit = if context.authorizer.can_read_any_under(prefix) { usize::MAX } else { 1 };
             for (key, entry) in state.entries(prefix, &std::mem::take(next_key)).take(limit) {
-                if visits == SCANS_PER_TURN || body.len() >= len_max {
+                if visits == SCANS_PER_TURN || body.len() >= len_max || state.should_pause() {
                     *next_key = key;
                     return Progress::Continue;
                 }

@@ -76,6 +76,9 @@ pub fn malformed_reply() -> Rejection {
 pub(crate) fn ok_reply(mut bytes: &[u8]) -> RpcResult<Reply<'_>> {
     match Reply::decode(&mut bytes).ok_or(malformed_reply())? {
         reply if reply.status == Status::Ok => Ok(reply),
+        Reply { status: Status::Lost, body: text @ [_, ..], .. } => {
+            Err(rpc_error(code::DATA_LOSS, String::from_utf8_lossy(text).into_owned()))
+        }
         reply => Err(reply.status.into()),
     }
 }

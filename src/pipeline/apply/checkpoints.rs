@@ -1,12 +1,14 @@
 //! The apply stage's part of checkpoints and backups. It measures the state, ends a generation when the storage stage asks for
 //! that, and hands over the changed leaves.
 
+use std::collections::VecDeque;
+
 use quorate_base::Index;
 use quorate_journal::{Batch, flag};
 use quorate_state::checkpoint::SavedTables;
 use quorate_state::snapshot::SizeCalculator;
 use quorate_storage::CheckpointConfig;
-use quorate_storage::message::{StateEvent, StateProgress};
+use quorate_storage::message::{StateEvent, StateProgress, StateRequest};
 
 use super::Apply;
 use crate::message::{FrozenState, ResultSlot};
@@ -32,6 +34,8 @@ pub(super) struct Checkpoints {
     pub progress: StateProgress,
     pub is_progress_unsent: bool,
     replay: Replay,
+    /// Requests that wait for the end of a command which may roll back.
+    pub deferred_requests: VecDeque<StateRequest>,
 }
 
 /// Tracks the startup replay of the log that follows the checkpoint.
@@ -47,6 +51,7 @@ struct Replay {
 impl Apply {
     /// Configures checkpoints. Call this before the first turn.
     pub fn set_checkpoints(&mut self, config: CheckpointConfig) {
+        self.losses.interrupted_command = config.reader.as_ref().and_then(|reader| reader.interrupted_command());
         self.checkpoint_config = config;
     }
 

@@ -13,7 +13,7 @@ use quorate_storage::CheckpointConfig;
 use quorate_storage::message::StateEvent;
 
 use super::Apply;
-use crate::message::{ApplyError, ReadItem, Reads};
+use crate::message::{ReadItem, Reads};
 
 /// The stage stops prefetching leaves for queued batches after this many batches in a row have needed no evicted leaf.
 const PREFETCH_IDLE_BATCHES: u64 = 32;
@@ -96,6 +96,8 @@ pub(super) struct Paging {
     /// The number of sweeps left before eviction pauses.
     remaining_sweeps: u8,
     has_warned_about_memory: bool,
+    /// The offsets of the lost leaves. Commands wait for them, but queries do not.
+    lost_offsets: BTreeSet<u64>,
 }
 
 impl Paging {
@@ -113,6 +115,16 @@ impl Paging {
             }
         }
         self.resume_eviction();
+    }
+
+    pub fn set_lost_offsets(&mut self, offsets: BTreeSet<u64>) {
+        self.requests.awaited_offsets[Waiter::Query as usize].retain(|offset| !offsets.contains(offset));
+        offsets.iter().for_each(|offset| self.resume_reads(*offset));
+        self.lost_offsets = offsets;
+    }
+
+    pub fn awaits_lost_leaf(&self) -> bool {
+        !self.lost_offsets.is_disjoint(&self.requests.awaited_offsets[Waiter::Command as usize])
     }
 
     fn resume_reads(&mut self, offset: u64) {
@@ -163,6 +175,15 @@ impl Apply {
         if !self.paging.is_active {
             return Some(apply(self));
         }
+        let (position, volume) = (self.position(), &self.checkpoint_config.volume);
+        volume.command_index.set(position.index.0);
+        volume.command_offset.set(position.offset);
+        let result = self.load_and_apply(command, apply);
+        self.checkpoint_config.volume.command_index.set(0);
+        result
+    }
+
+    fn load_and_apply<R>(&mut self, command: &Command<'_>, apply: impl FnOnce(&mut Apply) -> R) -> Option<R> {
         let Paging { requests, prefetch, resumed_reads, last_miss_index, .. } = &mut self.paging;
         if requests.is_blocked(Waiter::Command) || !resumed_reads.is_empty() && !self.machine.is_partially_applied() {
             return None;
@@ -187,7 +208,9 @@ impl Apply {
     /// Requests the evicted leaves that the query at position `index` of `reads` needs, and returns whether the query can run
     /// now.
     pub(super) fn prepare_query(&mut self, reads: &Reads, index: usize) -> Readiness {
-        let Paging { requests, prefetch, parked_reads, parked_count, is_active: true, .. } = &mut self.paging else {
+        let Paging { requests, prefetch, parked_reads, parked_count, lost_offsets, is_active: true, .. } =
+            &mut self.paging
+        else {
             return Readiness::Ready;
         };
         if requests.is_blocked(Waiter::Query) {
@@ -195,6 +218,7 @@ impl Apply {
         }
         prefetch.clear();
         let is_single_key = request_query_leaves(&self.machine, reads, index, prefetch);
+        prefetch.retain(|leaf| !lost_offsets.contains(&leaf.offset()));
         match prefetch[..] {
             [] => return Readiness::Ready,
             // An evicted leaf cannot change, so the read returns the same result later as it would now.
@@ -219,14 +243,10 @@ impl Apply {
 
     /// Restarts the node if a client waits for a damaged leaf that no peer has supplied.
     pub(super) fn on_repair_overdue(&mut self, offset: u64) {
-        let Paging { requests, parked_reads, .. } = &self.paging;
-        if requests.awaited_offsets.iter().any(|offsets| offsets.contains(&offset))
-            || parked_reads.contains_key(&offset)
-        {
-            if let Some(reader) = &self.checkpoint_config.reader {
-                reader.restart(&ApplyError::DamagedLeaf.to_string());
-            }
-            self.halt(ApplyError::DamagedLeaf);
+        let Paging { requests, parked_reads, lost_offsets, .. } = &self.paging;
+        let is_awaited = requests.awaited_offsets.iter().any(|offsets| offsets.contains(&offset));
+        if (is_awaited || parked_reads.contains_key(&offset)) && !lost_offsets.contains(&offset) {
+            self.halt(self.restart(None));
         }
     }
 

@@ -252,7 +252,12 @@ impl Apply {
                 let view = catalog.insert(self.machine.catalog_view(query));
                 self.reads.issued_views.add(&self.machine, item.realm, view);
                 self.reads.budget.spend(1, 0);
-            } else if self.machine.read_step(item.realm, query, &mut self.reads.budget, bytes) == Progress::Pending {
+            } else if let progress @ (None | Some(Progress::Pending)) =
+                self.machine.try_read_step(item.realm, query, &mut self.reads.budget, bytes)
+            {
+                if progress.is_none() {
+                    break false;
+                }
                 let view = is_long.then(|| self.machine.tree_view(item.realm, query, self.read_records_per_turn));
                 // This turn may visit no more records, so the next iteration ends the loop.
                 let Some(view) = view.flatten() else { continue };

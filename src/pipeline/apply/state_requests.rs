@@ -18,9 +18,22 @@ impl Apply {
 
     pub(super) fn execute_state_requests(&mut self) {
         for _ in 0..REQUESTS_PER_TURN {
-            let Some(request) = self.channels.storage.1.try_recv() else { return };
-            self.execute_state_request(request);
+            let (may_roll_back, deferred_requests) =
+                (self.machine.may_roll_back(), &mut self.checkpoints.deferred_requests);
+            let request = (!may_roll_back)
+                .then(|| deferred_requests.pop_front())
+                .flatten()
+                .or_else(|| self.channels.storage.1.try_recv());
+            match request {
+                Some(request) if may_roll_back && !request.can_overtake() => deferred_requests.push_back(request),
+                Some(request) => self.execute_state_request(request),
+                None => return,
+            }
         }
+    }
+
+    pub(super) fn has_deferred_requests(&self) -> bool {
+        !self.checkpoints.deferred_requests.is_empty() && !self.machine.may_roll_back()
     }
 
     fn execute_state_request(&mut self, request: StateRequest) {
@@ -64,6 +77,11 @@ impl Apply {
                 self.send_to_storage(StateEvent::Marked(offsets));
             }
             StateRequest::RepairOverdue(offset) => self.on_repair_overdue(offset),
+            StateRequest::Restart => self.halt(self.restart(None)),
+            StateRequest::Lost(leaves) => self.set_lost_leaves(Some(leaves)),
+            StateRequest::Find(id, _) if self.is_stateless || self.is_paused && self.applied.0 == 0 => {
+                self.send_to_storage(StateEvent::Found(id, Default::default()))
+            }
             StateRequest::Find(id, request) => {
                 let found = request.find_in_state(self.machine.unshared_mut());
                 self.send_to_storage(StateEvent::Found(id, found));
@@ -96,6 +114,7 @@ impl Apply {
         self.checkpoints.awaits_continue = false;
         self.restart_measurement();
         self.restart_paging();
+        self.set_lost_leaves(None);
     }
 
     fn replace_state(&mut self, LoadedState { base, machine, saved_tables }: LoadedState) {

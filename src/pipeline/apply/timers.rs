@@ -1,6 +1,7 @@
 //! The leader's timers: cluster time, keep-alives and expiry.
 
 use quorate_base::Nanos;
+use quorate_realms::loss::{self, OnDamage};
 
 use super::Apply;
 use crate::message::{ApplyOut, KeepAlives};
@@ -49,8 +50,9 @@ impl Apply {
         }
         // A timer starts at the time of its batch. If that batch was applied late, the timer is due although a keep-alive waits.
         self.deferred_keep_alives.retry(self.machine.unshared_mut(), self.ticks);
-        let mut commands = Vec::new();
-        let count = self.machine.unshared_mut().poll_due_commands(self.ticks, limit, &mut commands);
+        let (mut commands, mut count, machine) = (Vec::new(), 0, self.machine.unshared_mut());
+        // An unreadable znode does no harm here, because each of these commands checks its condition again.
+        _ = loss::catch(OnDamage::Retry, || count = machine.poll_due_commands(self.ticks, limit, &mut commands));
         if count > 0 {
             self.pending_timer_commands += count;
             self.notify_order(ApplyOut::TimerCommands { count: count as u32, commands });

@@ -4,7 +4,9 @@ use quorate_base::channel::Tx;
 use quorate_base::{Index, Nanos, PAGE};
 use quorate_journal::message::StoreIn;
 use quorate_journal::{Batch, flag};
+use quorate_realms::loss::DropCommand;
 use quorate_replica::log::Log;
+use quorate_state::Command;
 
 use super::{APPLY_REQUEST_ID, Order};
 use crate::message::ApplyIn;
@@ -30,6 +32,8 @@ pub struct ApplyFeed {
     last_requested: Index,
     /// The last batch that was dropped from memory because the apply stage is far behind.
     last_evicted: Index,
+    /// The last batch that was searched for a drop of lost keys. No later batch is sent.
+    last_searched: Index,
     /// The number of log reads in flight.
     fetches_in_flight: usize,
     /// Whether so many batches are queued or read ahead that the feed must wait until the apply stage makes progress.
@@ -69,7 +73,31 @@ impl ApplyFeed {
         self.applied = applied;
         if is_replaced {
             self.last_sent = applied;
+            self.last_searched = applied;
         }
+    }
+
+    /// Sends the committed drops ahead of their batches. Returns the index up to which batches may follow.
+    fn send_drops(&mut self, log: &Log, commit: Index, apply: &mut Tx<ApplyIn>, store: &mut Tx<StoreIn>) -> Index {
+        self.last_searched = self.last_searched.max(self.last_sent);
+        while self.last_searched < commit && !self.is_loading {
+            let index = self.last_searched.next();
+            let Some(header) = log.header(index) else { break };
+            if header.flags & flag::DROP != 0 {
+                let Some(batch) = log.batch(index) else {
+                    if self.fetches_in_flight == 0 && !log.is_unknown(index) {
+                        self.fetches_in_flight += 1;
+                        let bytes = (header.length as usize).next_multiple_of(PAGE);
+                        store.send_or_queue(StoreIn::Fetch { request_id: APPLY_REQUEST_ID, from: index, bytes });
+                    }
+                    return self.last_sent;
+                };
+                let drops = Command::decode_all(batch.body()).filter_map(|command| DropCommand::decode(&command));
+                drops.for_each(|command| apply.send_or_queue(ApplyIn::Drop(command)));
+            }
+            self.last_searched = index;
+        }
+        self.last_searched.min(commit)
     }
 
     /// Returns the next batches up to index `commit` that are in memory, at most `max_batches`, and records them as sent.
@@ -113,12 +141,13 @@ impl Order {
         let (feed, log) = (&mut self.apply_feed, self.replica.log());
         let commit = self.replica.commit();
         feed.is_at_limit = false;
-        while feed.last_sent < commit && !feed.is_loading && self.channels.apply.0.free_slots() > RESERVED_SLOTS {
+        let last_index = feed.send_drops(log, commit, &mut self.channels.apply.0, &mut self.channels.store.0);
+        while feed.last_sent < last_index && !feed.is_loading && self.channels.apply.0.free_slots() > RESERVED_SLOTS {
             if log.bytes_between(feed.applied, feed.last_sent) >= QUEUE_LIMIT_FACTOR * self.limits.read_ahead_bytes {
                 feed.is_at_limit = true;
                 break;
             }
-            let batches = feed.take_batches(log, commit, self.limits.apply_batches_max);
+            let batches = feed.take_batches(log, last_index, self.limits.apply_batches_max);
             if batches.is_empty() {
                 feed.read_ahead(log, commit, self.limits.read_ahead_bytes, &mut self.channels.store.0);
                 break;

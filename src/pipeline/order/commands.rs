@@ -17,7 +17,7 @@ impl Order {
     pub(super) fn submit(&mut self, proposal: Proposal) {
         let node_id = self.replica.node_id();
         match self.replica.leader() {
-            Some(leader) if leader == node_id => self.queue.admit(proposal),
+            Some(leader) if leader == node_id => self.admit(proposal),
             // Forward commands only if this node is a member. The leader would drop the commands of a non-member, and would not
             // notice the gap when later commands arrive.
             Some(leader) if self.announced.is_member() => {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use quorate_base::{Index, Nanos};
 use quorate_journal::message::Base;
 use quorate_journal::pages::Root;
+use quorate_storage::message::LoadKind;
 
 use super::OrderLimits;
 
@@ -18,7 +19,7 @@ pub struct SnapshotTracker {
     /// The roots of the sealed checkpoints, by index.
     roots: BTreeMap<Index, Arc<Root>>,
     /// Checkpoints that the state can be loaded from at startup. The last element is tried first.
-    pub load_candidates: Vec<(Base, Arc<Root>)>,
+    pub load_candidates: Vec<(Base, Arc<Root>, LoadKind)>,
     /// The cumulative bytes of log, as counted by the store stage.
     log_bytes: u64,
     /// The index of each recent snapshot, and the value of `log_bytes` at that index.
@@ -38,7 +39,9 @@ impl SnapshotTracker {
     /// its base.
     pub fn new(checkpoints: Vec<(Base, Arc<Root>)>, log_bytes: u64) -> SnapshotTracker {
         let roots = checkpoints.iter().map(|(base, root)| (base.index, root.clone())).collect();
-        SnapshotTracker { roots, load_candidates: checkpoints, log_bytes, ..SnapshotTracker::default() }
+        let candidates = |kind| checkpoints.iter().map(move |(base, root)| (*base, root.clone(), kind));
+        let load_candidates = candidates(LoadKind::LastResort).chain(candidates(LoadKind::Local)).collect();
+        SnapshotTracker { roots, load_candidates, log_bytes, ..SnapshotTracker::default() }
     }
 
     pub fn add(&mut self, root: Arc<Root>) {

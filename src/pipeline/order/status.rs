@@ -39,6 +39,7 @@ impl Order {
             disk: self.disk_status(),
             checkpoint_metrics: self.volume().checkpoints.all().collect(),
             damaged_leaves: self.volume().damage().locations.clone(),
+            loss_report: self.losses.report.clone(),
             unwritten_bytes: self.replica.unwritten_bytes() as u64,
             disk_lag: self.timings.disk_lag(now).1,
             replica_stats: self.replica.stats,
@@ -70,6 +71,7 @@ impl Order {
                     self.send_to_apply(ApplyIn::Freeze(result_slot));
                     AdminResponse::Done
                 }
+                AdminRequest::Drop(ranges, before) => self.propose_drop(now, wall_ms, ranges, before),
                 AdminRequest::Snapshot => {
                     let result = self.replica.propose(now, wall_ms, BatchBuilder::default(), flag::SNAPSHOT);
                     result.map_or_else(reject, AdminResponse::ProposedAt)

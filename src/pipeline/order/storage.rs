@@ -8,7 +8,7 @@ use quorate_journal::message::{Base, StoreIn};
 use quorate_journal::pages::Root;
 use quorate_replica::{Msg, PART_BYTES};
 use quorate_storage::LoadError;
-use quorate_storage::message::{ReceiveEvent, StorageIn, StorageOut};
+use quorate_storage::message::{LoadKind, ReceiveEvent, StorageIn, StorageOut};
 
 use super::Order;
 
@@ -79,9 +79,14 @@ impl Order {
     /// Loads the newest snapshot that has not been tried yet. The committed batches after it are then replayed. Returns false if
     /// no snapshot is left.
     pub(super) fn load_next_snapshot(&mut self) -> bool {
-        let Some((base, root)) = self.snapshots.load_candidates.pop() else { return false };
+        let Some((base, root, kind)) = self.snapshots.load_candidates.pop() else { return false };
+        if kind == LoadKind::LastResort && self.replica.log().base().index.0 == 0 {
+            self.snapshots.load_candidates.clear(); // A replay of the whole log loses nothing.
+            return false;
+        }
+        self.snapshots.add(root.clone());
         self.apply_feed.is_loading = true;
-        self.send_to_storage(StorageIn::Load { base, root, is_local: true });
+        self.send_to_storage(StorageIn::Load { base, root, kind });
         true
     }
 
@@ -90,7 +95,7 @@ impl Order {
         let error = format!("the checkpoint at {} cannot be loaded: {error}", base.index);
         self.snapshots.remove(base.index);
         if self.replica.is_loading_state() && self.load_next_snapshot() {
-            return tracing::error!("{error}; loading an older checkpoint");
+            return tracing::error!("{error}; loading an older checkpoint, or what is readable");
         }
         tracing::error!("{error}; the state will be rebuilt from the log or fetched from a peer");
         if self.replica.is_loading_state() && self.replica.log().base().index.0 == 0 {
@@ -120,7 +125,7 @@ impl Order {
         self.transfers.receiving = None;
         self.snapshots.add(root.clone());
         self.apply_feed.is_loading = true;
-        self.send_to_storage(StorageIn::Load { base, root, is_local: false });
+        self.send_to_storage(StorageIn::Load { base, root, kind: LoadKind::Received });
     }
 
     pub(super) fn discard_received(&mut self, index: Index) {
@@ -156,9 +161,10 @@ impl Order {
         }
     }
 
-    /// Tells the storage stage how many members can help with a repair.
+    /// Tells the storage stage what can help with a repair.
     pub(super) fn publish_peer_counts(&self) {
         let peers = self.replica.config().members().iter().filter(|member| member.id != self.replica.node_id());
+        self.disk_space.volume.has_whole_log.set((self.replica.log().base().index.0 == 0).into());
         self.disk_space.volume.peer_count.set(peers.count() as u64);
         self.disk_space.volume.connected_peer_count.set(self.replica.peers_up() as u64);
     }

@@ -207,7 +207,7 @@ impl Catalog {
             if fields.0.is_empty() {
                 break;
             }
-            if remaining_steps == 0 {
+            if remaining_steps == 0 || self.state.should_pause() {
                 return Progress::Pending;
             }
             let Some(op) = Op::take(&mut fields) else {
@@ -366,7 +366,7 @@ impl Catalog {
     /// Runs up to `remaining_steps` steps. Returns true if all queued steps have run.
     pub(super) fn run_steps(&mut self, remaining_steps: &mut usize) -> bool {
         while let Some(mut step) = self.execution.steps.pop() {
-            if *remaining_steps == 0 {
+            if *remaining_steps == 0 || self.state.should_pause() {
                 self.execution.steps.push(step);
                 return false;
             }

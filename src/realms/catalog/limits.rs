@@ -82,26 +82,34 @@ impl Usage {
         prefix: &[u8],
         results: &mut Vec<u8>,
     ) -> Result<(), OpError> {
-        let mut visible_key_count = 0;
-        for (key, entry) in state.entries(prefix, b"") {
-            self.visits += 1;
-            if self.is_enforced && self.visits > VISITED_KEYS_MAX {
-                return Err(format!(
-                    "a transaction that writes may visit at most {VISITED_KEYS_MAX} keys; use a read-only one"
-                ));
-            }
-            if !authorizer.can_read(Resource::Key, &key) {
-                continue;
-            }
-            visible_key_count += 1;
-            if visible_key_count > TREE_KEYS_MAX {
-                return Err(format!(
-                    "a transaction that writes reads at most {TREE_KEYS_MAX} keys with one operation; read them in one of their own"
-                ));
-            }
-            if !self.has_dropped_results() {
-                OpResult::Key(&key, entry).write(results);
-                self.check_results(results)?;
+        let (mut visible_key_count, mut next_key) = (0, Some(Vec::new()));
+        while let Some(from) = next_key.take() {
+            // Each view frees the evicted leaves that it has read.
+            let view = state.view();
+            for (key, entry) in view.entries(prefix, &from) {
+                if view.should_pause() {
+                    next_key = Some(key);
+                    break;
+                }
+                self.visits += 1;
+                if self.is_enforced && self.visits > VISITED_KEYS_MAX {
+                    return Err(format!(
+                        "a transaction that writes may visit at most {VISITED_KEYS_MAX} keys; use a read-only one"
+                    ));
+                }
+                if !authorizer.can_read(Resource::Key, &key) {
+                    continue;
+                }
+                visible_key_count += 1;
+                if visible_key_count > TREE_KEYS_MAX {
+                    return Err(format!(
+                        "a transaction that writes reads at most {TREE_KEYS_MAX} keys with one operation; read them in one of their own"
+                    ));
+                }
+                if !self.has_dropped_results() {
+                    OpResult::Key(&key, entry).write(results);
+                    self.check_results(results)?;
+                }
             }
         }
         Ok(())

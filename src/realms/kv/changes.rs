@@ -126,7 +126,7 @@ impl ReadView {
     /// is complete.
     pub fn walk(&self, cursor: &mut HistoryCursor, visits: &mut usize, visitor: impl FnMut(&KeyChange<'_>)) -> bool {
         *visits = self.visit_budget(*visits);
-        self.with_store(|store| store.walk(cursor, visits, visitor))
+        self.with_store(|store| store.walk(cursor, visits, visitor)) == Some(true)
     }
 }
 

@@ -111,7 +111,9 @@ impl<'a> Prefetcher<'a> {
             let has_deletions = || history.skip_entries(first, 1, |_| true).is_none();
             let limit = history.evicted_run_len(first).map_or(usize::MAX, |len| if has_deletions() { len } else { 0 });
             let next_changes = kv.store.changes(first).take(self.reserve_records(change_count.min(limit)));
-            next_changes.filter(|(_, change)| change.is_deletion).for_each(|(_, change)| self.add_key(change.key));
+            next_changes
+                .filter(|(_, change)| change.is_deletion && kv.store.deleted_keys.contains(change.key))
+                .for_each(|(_, change)| self.add_key(change.key));
         }
     }
 

@@ -3,7 +3,7 @@
 
 use std::fmt;
 use std::ops::Bound;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use quorate_state::table::ScanRange;
 
@@ -12,10 +12,12 @@ use super::auth::Auth;
 use super::lease::LeaseRecord;
 use super::ops::{RangeParams, Record, flag};
 use super::store::{KEYS, LEASE_KEYS, LEASES, META, Store, Version};
+use crate::loss::{self, OnDamage, Unreadable};
 use crate::reply::Status;
 
 pub struct ReadView {
     pub(super) store: Store,
+    error: OnceLock<Unreadable>,
 }
 
 impl fmt::Debug for ReadView {
@@ -26,7 +28,7 @@ impl fmt::Debug for ReadView {
 
 impl Kv {
     pub fn read_view(&self) -> Arc<ReadView> {
-        Arc::new(ReadView { store: self.store.view() })
+        Arc::new(ReadView { store: self.store.view(), error: OnceLock::new() })
     }
 }
 
@@ -46,8 +48,16 @@ impl ReadView {
     }
 
     /// Runs one step of a long read. The leaves that the step reads from the disk are freed when it ends.
-    pub(super) fn with_store<R>(&self, read: impl FnOnce(&Store) -> R) -> R {
-        if self.store.is_paged() { read(&self.store.view()) } else { read(&self.store) }
+    pub(super) fn with_store<R>(&self, read: impl FnOnce(&Store) -> R) -> Option<R> {
+        if !self.store.is_paged() || self.error().is_some() {
+            return self.error().is_none().then(|| read(&self.store));
+        }
+        loss::catch(OnDamage::Retry, || read(&self.store.view())).map_err(|error| self.error.set(error)).ok()
+    }
+
+    /// Set once a step has missed records. From then on, no scan, count or walk of this view ends.
+    pub fn error(&self) -> Option<&Unreadable> {
+        self.error.get()
     }
 
     /// The id and TTL in seconds of every lease, ordered by id.
@@ -137,12 +147,11 @@ impl ReadView {
         let (reverse, mut total_count, mut from) = (params.flags & flag::DESCEND != 0, 0, None::<Vec<u8>>);
         loop {
             let rest = super::remaining_range(range.0, range.1, reverse, from.as_deref());
-            let (count, next_key) = self.with_store(|store| {
-                match [rest.0, rest.1].iter().all(|bound| store.tables[KEYS].cache_key(bound)) {
-                    true => store.count(rest, reverse, params.revision, visits),
-                    false => (0, retry_later(rest, reverse, visits)),
-                }
+            let step = self.with_store(|store| {
+                let is_ready = [rest.0, rest.1].iter().all(|bound| store.tables[KEYS].cache_key(bound));
+                is_ready.then(|| store.count(rest, reverse, params.revision, visits))
             });
+            let (count, next_key) = step.flatten().unwrap_or_else(|| (0, retry_later(rest, reverse, visits)));
             total_count += count;
             from = next_key;
             if from.is_none() || *visits == 0 {
@@ -182,6 +191,7 @@ impl ReadView {
             *visits += reserved_visits;
             next_key
         })
+        .unwrap_or_else(|| retry_later((key, end), reverse, visits))
     }
 }
 

@@ -437,7 +437,7 @@ impl Store {
             }
             return None;
         }
-        let records = self.tables[KEYS].ascend(Bound::Included(from));
+        let records = self.tables[KEYS].ascend(Bound::Included(from)).within((end != [0]).then_some(end));
         self.scan_records(
             records.take_while(|(key, _)| end == [0] || key.compare(end).is_lt()),
             revision,
@@ -459,7 +459,7 @@ impl Store {
             return self.scan((from, end), revision, visits, visitor);
         }
         let records = self.tables[KEYS].descend(if end == [0] { Bound::Unbounded } else { Bound::Excluded(end) });
-        let records = records.take_while(|(key, _)| key.compare(from).is_ge());
+        let records = records.within(Some(from)).take_while(|(key, _)| key.compare(from).is_ge());
         let mut key = self.scan_records(records, revision, visits, visitor)?;
         key.push(0); // The end is exclusive, and this key is still unvisited.
         Some(key)
@@ -509,8 +509,8 @@ impl Store {
         if end.is_empty() || !self.has_resident_changes(revision.saturating_add(1)) {
             return None;
         }
-        let current_count =
-            count_records(&self.tables[KEYS], (from, end)) - count_records(&self.deleted_keys, (from, end));
+        let current_count = count_records(&self.tables[KEYS], (from, end))
+            .saturating_sub(count_records(&self.deleted_keys, (from, end)));
         let (mut created_count, mut deleted_count, mut steps) = (0, 0, 0);
         for entry in self.history.lifecycle_entries(self.first_change_at(revision.saturating_add(1))) {
             let change = Change::parse(entry);
@@ -525,7 +525,7 @@ impl Store {
             created_count += u64::from(!change.is_deletion && change.previous().is_none());
         }
         *visits = visits.saturating_sub(1 + steps / COUNT_CHANGES_PER_VISIT);
-        Some(current_count + deleted_count - created_count)
+        Some((current_count + deleted_count).saturating_sub(created_count)) // An unreadable page appears empty.
     }
 
     /// Rebuilds `deleted_keys` after the tables and the history have been loaded.
@@ -571,7 +571,8 @@ impl Store {
             is_done = change.revision >= below_revision;
             if !is_done {
                 let is_latest = |record: &[u8]| split_record(record).0 == entry.number;
-                if change.is_deletion && self.tables[KEYS].get(change.key).is_some_and(is_latest) {
+                let is_deleted = change.is_deletion && self.deleted_keys.contains(change.key);
+                if is_deleted && self.tables[KEYS].get(change.key).is_some_and(is_latest) {
                     self.tables[KEYS].remove(change.key);
                     self.deleted_keys.remove(change.key);
                 }

@@ -6,6 +6,7 @@ use quorate_state::table::DirtyStats;
 use quorate_state::{Command, History, PrefetchSet, Table};
 
 use super::Machine;
+use crate::catalog::tables::TableId;
 use crate::register::Registers;
 use crate::{Realm, kv, tree};
 
@@ -59,9 +60,19 @@ impl Machine {
         &self.registers
     }
 
+    /// Whether an unfinished command may undo changes to leaves, even those that the storage stage has requested.
+    pub fn may_roll_back(&self) -> bool {
+        self.catalog.may_roll_back()
+    }
+
     /// The tables whose leaves can be evicted.
-    fn paged_tables(&self) -> [&Table; 3] {
-        [&self.kv.tables()[kv::KEYS], &self.tree.tables()[tree::NODES], self.registers.table()]
+    fn paged_tables(&self) -> [&Table; 4] {
+        [
+            &self.kv.tables()[kv::KEYS],
+            &self.tree.tables()[tree::NODES],
+            &self.catalog.tables()[TableId::Keys as usize],
+            self.registers.table(),
+        ]
     }
 
     /// The number of leaves that are on disk only.
@@ -90,6 +101,7 @@ impl Machine {
     pub fn clear_read_cache(&mut self) {
         self.kv.tables_mut()[kv::KEYS].clear_read_cache();
         self.tree.tables_mut()[tree::NODES].clear_read_cache();
+        self.catalog.tables_mut()[TableId::Keys as usize].clear_read_cache();
         self.registers.tables_mut()[0].clear_read_cache();
     }
 }

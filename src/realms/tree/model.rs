@@ -85,6 +85,8 @@ pub struct Model {
     /// The number of container and TTL znodes that were removed automatically.
     pub reaped: u64,
     pub failed_multis: u64,
+    /// The part at which the next multi may exceed its limit of work. The model only estimates that work.
+    pub over_limit_part: Option<usize>,
 }
 
 /// Who sent a command, and the context in which it is applied.
@@ -166,6 +168,7 @@ impl Default for Model {
             outcomes: BTreeMap::new(),
             reaped: 0,
             failed_multis: 0,
+            over_limit_part: None,
         }
     }
 }
@@ -332,10 +335,13 @@ impl Model {
             _ => None,
         });
         let parts: Vec<Change<'_>> = parts.collect();
-        let mut out = Vec::new();
+        let (mut out, mut copied_bytes) = (Vec::new(), 0);
         for (index, change) in parts.iter().enumerate() {
             let reply_op = multi::result_opcode(change);
-            match self.apply_write(caller, change, reply_op) {
+            let is_over_limit = self.over_limit_part == Some(index) && copied_bytes > super::work::MULTI_MAX / 4 * 3;
+            let parent = self.node(super::paths::split(change.path().unwrap_or_default()).0);
+            copied_bytes += parent.map_or(0, |parent| parent.stat().data_length as u64);
+            match if is_over_limit { Err(code::BAD_ARGUMENTS) } else { self.apply_write(caller, change, reply_op) } {
                 Ok(body) => {
                     multi::write_header(reply_op, code::OK, &mut out);
                     out.extend_from_slice(&body);

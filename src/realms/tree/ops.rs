@@ -108,6 +108,8 @@ pub mod code {
     /// `QUOTA_EXCEEDED`.
     pub const SYSTEM_ERROR: i32 = -1;
     pub const RUNTIME_INCONSISTENCY: i32 = -2;
+    /// A read needs znodes that are lost.
+    pub const DATA_INCONSISTENCY: i32 = -3;
     pub const MARSHALLING_ERROR: i32 = -5;
     pub const UNIMPLEMENTED: i32 = -6;
     pub const BAD_ARGUMENTS: i32 = -8;

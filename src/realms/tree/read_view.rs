@@ -10,6 +10,7 @@ use super::ops::op;
 use super::read::internal_op;
 use super::session::{self, Session};
 use super::store::table;
+use crate::loss::{self, OnDamage, Unreadable};
 use crate::{Progress, QueryBudget};
 
 pub struct ReadView {
@@ -80,10 +81,20 @@ impl ReadView {
     /// Executes one turn of a query. See `Realm::read_step`.
     pub fn read_step(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
         budget.visits = self.visits_per_turn;
-        match self.tree.store.tables[table::NODES].evicted_count() {
-            0 => self.tree.execute_query(query, budget, out),
-            // Use a temporary view, so that the leaves that this turn reads from disk are freed afterwards.
-            _ => Tree::from_store(self.tree.store.view(), self.tree.zxid).execute_query(query, budget, out),
+        if self.tree.store.tables[table::NODES].evicted_count() == 0 {
+            return self.tree.execute_query(query, budget, out);
         }
+        let start = budget.resume.as_ref().map_or(out.len(), |cursor| cursor.response_offset);
+        // Use a temporary view, so that the leaves that this turn reads from disk are freed afterwards.
+        let tree = Tree::from_store(self.tree.store.view(), self.tree.zxid);
+        loss::catch(OnDamage::Retry, || tree.execute_query(query, budget, out)).unwrap_or_else(|error| {
+            out.truncate(start);
+            budget.resume = None;
+            if error == Unreadable::Repairing {
+                return Progress::Pending;
+            }
+            tree.write_loss_error(out);
+            Progress::Done
+        })
     }
 }

@@ -230,7 +230,7 @@ impl Store {
     }
 
     /// Writes a znode's record without updating the indexes. Returns whether the znode existed.
-    fn write(&mut self, path: &[u8], meta: &NodeMeta, data: Option<&[u8]>) -> bool {
+    pub(super) fn write(&mut self, path: &[u8], meta: &NodeMeta, data: Option<&[u8]>) -> bool {
         with_key(path, |key| {
             self.record_undo(key);
             meta.write(data, &mut self.record_buf);
@@ -495,7 +495,8 @@ impl Store {
         let summaries = tables[NODES].take_summaries();
         *self = Store::default();
         let (mut key_buf, mut path) = (Vec::new(), Vec::new());
-        for (key, record) in summaries.as_ref().unwrap_or(&tables[NODES]).ascend(Bound::Unbounded) {
+        let mut records = summaries.as_ref().unwrap_or(&tables[NODES]).freeze();
+        while let Some((key, record)) = records.next() {
             key.copy_to(&mut key_buf);
             if !key_buf.contains(&0) {
                 return Err("a znode's key is malformed");

@@ -67,6 +67,7 @@ impl Backend {
             Ok(Route::Terminate(connection @ TerminationTarget::Connection { .. })) => {
                 self.terminate(&connection, "").await
             }
+            Ok(Route::DropLost(id)) => self.drop_lost(&id).await.unwrap_or_else(|reply| reply),
             Ok(Route::MoveCommand(command)) => self.local_move_command(command),
             Ok(_) => Reply::error(400, "this request cannot be forwarded"),
             Err(reply) => reply,

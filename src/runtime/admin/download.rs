@@ -14,8 +14,8 @@ use quorate_state::snapshot::EncodeStep;
 use tokio::task::yield_now;
 use tokio::time;
 
-use super::Backend;
 use super::http::Reply;
+use super::{Backend, lost};
 
 /// The maximum time to wait for the node to freeze its state, which means taking a copy-on-write view of it.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -62,7 +62,7 @@ impl Download {
         let mut state =
             time::timeout(FREEZE_TIMEOUT, state_future).await.map_err(|_| Reply::error(503, timeout_message))?;
         let data_len = loop {
-            match state.size_calculator.advance(RECORDS_PER_TURN) {
+            match lost::catch(|| state.size_calculator.advance(RECORDS_PER_TURN))? {
                 Some(data_len) => break data_len,
                 None => yield_now().await,
             }
@@ -79,7 +79,8 @@ impl Download {
     pub async fn next_chunk(&mut self) -> Option<Bytes> {
         while !self.is_finished {
             yield_now().await;
-            match self.state.encoder.advance(RECORDS_PER_TURN) {
+            // After an error, the client notices that the file is too short.
+            match lost::catch(|| self.state.encoder.advance(RECORDS_PER_TURN)).ok()? {
                 EncodeStep::More => {}
                 EncodeStep::Chunk(chunk) => {
                     self.hasher.update(&chunk);

@@ -166,10 +166,15 @@ impl Findings {
         if checkpoint_stat("memory_used_bytes") > checkpoint_stat("memory_budget_bytes") {
             self.warn(
                 format!("Node {id} takes more memory than its budget."),
-                "Compact the history, or raise --memory: history, leases, sessions and the catalog cannot stay on disk.",
+                "Compact the history, or raise --memory: leases, sessions and Consul's services cannot stay on disk.",
             );
         }
-        if checkpoint_stat("damaged_leaves") > 0 {
+        if let count @ 1.. = checkpoint_stat("lost_ranges") {
+            self.warn(
+                format!("Node {id} has lost {count} of its key ranges, and no member has an intact copy."),
+                "Requests for these keys fail. `quorate lost` lists them. Drop them, or restore a backup.",
+            );
+        } else if checkpoint_stat("damaged_leaves") > 0 {
             let locations = json::items(&status["damaged_locations"]).filter_map(Value::as_str);
             let (count, locations) = (checkpoint_stat("damaged_leaves"), locations.collect::<Vec<_>>().join(", "));
             self.warn(

@@ -32,7 +32,8 @@ impl Backend {
 
     /// Renders a page of the data browser.
     pub async fn data_page(&self, name: &str, query: &str) -> Result<Reply, Reply> {
-        let page = self.read_view(name).await?.render(name, query);
+        let view = self.read_view(name).await?;
+        let page = super::lost::catch(|| view.render(name, query))?;
         Ok(page.map_or_else(|| Reply::error(404, "there is no such page or record"), |page| Reply::json(200, page)))
     }
 

@@ -42,6 +42,10 @@ pub enum Route {
     /// The sensitive data of the move: sampled reads that differed from etcd's, and the mover's password for etcd.
     MoveData,
     MoveCommand(quorate_mover::MoveCommand),
+    /// The key ranges of which no member has an intact copy.
+    Lost,
+    /// Drops these ranges, if their list still has this id.
+    DropLost(String),
     /// A file of the dashboard.
     File(String),
 }
@@ -64,7 +68,7 @@ const fn endpoint(
 }
 
 /// The built-in endpoints. Doors add their own pages and declare the permissions for them.
-pub const ENDPOINTS: [Endpoint; 23] = [
+pub const ENDPOINTS: [Endpoint; 25] = [
     endpoint("GET /healthz", None, |_, _| Ok(Route::Healthz)),
     endpoint("GET /readyz", None, |_, _| Ok(Route::Readyz)),
     endpoint("GET /metrics", Some(Permission::View), |_, _| Ok(Route::Metrics)),
@@ -116,6 +120,8 @@ pub const ENDPOINTS: [Endpoint; 23] = [
         Ok(change_members(vec![Step::Remove { id: members::parse_id(id)? }]))
     }),
     endpoint("DELETE /plan", Some(Permission::Operate), |_, _| Ok(change_members(Vec::new()))),
+    endpoint("GET /lost", Some(Permission::ReadAll), |_, _| Ok(Route::Lost)),
+    endpoint("DELETE /lost/ID", Some(Permission::Operate), |id, _| Ok(Route::DropLost(id.into()))),
     endpoint("GET /move", Some(Permission::View), |_, _| Ok(Route::Move)),
     endpoint("GET /move/data", Some(Permission::ReadAll), |_, _| Ok(Route::MoveData)),
     endpoint("POST /move/ID", Some(Permission::Operate), |name, query| {

@@ -92,7 +92,7 @@ impl Server {
     /// Handles a query from another node's admin port.
     pub async fn handle_peer_query(&self, query: &AdminQuery) -> Value {
         let page = &query.page[..];
-        let is_public = !page.starts_with("order ") && !page.starts_with("connections ");
+        let is_public = !page.starts_with("order ") && !page.starts_with("connections ") && page != "lost";
         if !is_public && query.signer.is_none() && !self.backend.authenticates_peers() {
             return json!({ "error": "members of this cluster do not authenticate each other; use that node's own admin port" });
         }
@@ -103,6 +103,7 @@ impl Server {
         let page = &query.page;
         match page.split(' ').collect::<Vec<_>>()[..] {
             ["node"] => Ok(self.backend.local_status().await?),
+            ["lost"] => Ok(super::lost::report_json(&self.backend.node_client.status().await?)),
             ["move"] => Ok(self.backend.local_move_report()),
             ["trace", selector] => Ok(self.backend.local_traces(selector).await?),
             ["hour", component, op] => Ok(json!({ "hour": self.backend.trackers.borrow().heatmap(component, op) })),
@@ -226,6 +227,11 @@ impl Server {
             Route::Command(command) => backend.run_command(command, request_line).await,
             Route::Connections(sort_key) => Reply::json(200, backend.connections(sort_key).await?),
             Route::Terminate(target) => backend.terminate(&target, request_line).await,
+            Route::Lost => backend.list_lost().await?,
+            Route::DropLost(id) => match backend.remote_leader().await {
+                Some(leader) => backend.forward_to(&leader, request_line).await,
+                None => backend.drop_lost(&id).await?,
+            },
             Route::Move => backend.move_report().await,
             Route::MoveData => backend.move_data(),
             Route::MoveCommand(command) => backend.move_command(command, request_line).await,

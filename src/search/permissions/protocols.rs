@@ -132,7 +132,9 @@ impl RandomClient for RemovedMember {
     fn call_names(&self) -> Vec<String> {
         let commands =
             ENDPOINTS.iter().filter(|call| !call.name.starts_with("GET")).map(|call| format!("order {}", call.name));
-        commands.chain(["node", "trace last", "hour batch disk", "connections requests"].map(String::from)).collect()
+        commands
+            .chain(["node", "lost", "trace last", "hour batch disk", "connections requests"].map(String::from))
+            .collect()
     }
 
     fn response_counts(&self) -> ResponseCounts {

@@ -40,6 +40,8 @@ pub struct ModelOracle {
     next_index: Index,
     pub model: Model,
     pub tree: tree::model::Model,
+    real_tree: tree::Tree,
+    level: u16,
     /// The sequence number of each origin's last applied command.
     last_sequences: BTreeMap<Origin, u64>,
     /// For each node, the boot counts that have appeared in the log. The current one comes last.
@@ -149,6 +151,7 @@ impl ModelOracle {
                 let session = Session { window, opened_at: now, ttl, slots: BTreeMap::new(), max_request: 0 };
                 self.sessions.insert(self.session_count, session);
             }
+            core::RAISE_LEVEL => self.level = self.level.max(payload.try_into().map_or(0, u16::from_le_bytes)),
             core::CLOSE_SESSION => drop(self.sessions.remove(&id)),
             core::EXPIRE => {
                 if let Some(session) = self.sessions.remove(&id) {
@@ -209,6 +212,7 @@ impl ModelOracle {
             }
             _ => None,
         };
+        self.tree.over_limit_part = self.find_over_limit_part(ctx, command);
         self.tree.apply(ctx, command);
         match expiring_session.filter(|(id, _)| !self.tree.sessions.contains_key(id)) {
             Some((id, session)) => {
@@ -217,6 +221,22 @@ impl ModelOracle {
             }
             None => Ok(()),
         }
+    }
+
+    /// Applies the command to `real_tree`. If it is a multi, returns the part that has failed with `BAD_ARGUMENTS`.
+    fn find_over_limit_part(&mut self, ctx: &ApplyContext, command: &Command<'_>) -> Option<usize> {
+        use quorate_realms::{Effects, Progress, Realm};
+        let (mut effects, mut failed_part) = (Effects::new(true), Vec::new());
+        match command.envelope.rejected_replies {
+            0 => {
+                while self.real_tree.apply(&ApplyContext { level: self.level, ..*ctx }, command, &mut effects)
+                    == Progress::Pending
+                {}
+            }
+            _ => self.real_tree.reject(command, &mut effects),
+        }
+        tree::multi::write_error(tree::ops::code::BAD_ARGUMENTS, &mut failed_part);
+        effects.reply.get(12..)?.chunks(failed_part.len()).position(|part| part == failed_part)
     }
 
     /// Invariant 24: an expiry comes at least one TTL after both `since` and the start of the epoch, in cluster time.

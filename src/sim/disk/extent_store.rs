@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use quorate_base::Block;
-use quorate_base::ports::{DiskFault, File, PageReader, TempFile};
+use quorate_base::ports::{CommandPosition, DiskFault, File, PageReader, TempFile};
 
 use super::fault;
 
@@ -21,6 +21,7 @@ pub struct ExtentStore {
     /// Whether the process has requested a restart. The next process must then verify its whole checkpoint.
     is_restart_requested: AtomicBool,
     needs_full_check: AtomicBool,
+    interrupted_command: Mutex<Option<CommandPosition>>,
 }
 
 impl ExtentStore {
@@ -54,7 +55,12 @@ impl PageReader for ExtentStore {
         Some(Arc::new(Mutex::new(Vec::new())))
     }
 
-    fn restart(&self, _reason: &str) {
+    fn interrupted_command(&self) -> Option<CommandPosition> {
+        self.interrupted_command.lock().ok()?.filter(|_| self.needs_full_check())
+    }
+
+    fn restart(&self, _reason: &str, command: Option<CommandPosition>) {
+        *self.interrupted_command.lock().expect("a world has one thread") = command;
         self.is_restart_requested.store(true, Ordering::Relaxed);
     }
 }

@@ -2,17 +2,21 @@
 
 use quorate_base::ports::BlockingDisk;
 use quorate_journal::pages::{Root, locate};
-use quorate_state::checkpoint::{IndexScan, ReadTask};
+use quorate_pipeline::message::{AdminRequest, LossReport, Proposals};
+use quorate_realms::kv::ops::{self, Op, Put};
+use quorate_realms::machine::FEATURE_LEVEL;
+use quorate_state::checkpoint::{IndexScan, IndexedLeaf, ReadTask};
+use quorate_state::{Envelope, RealmId};
 
 use super::*;
 use crate::disk::VirtualDisk;
 use crate::oracles::decode_root;
 
-/// Damages the first copy of the checkpoint's index, and half of the leaves of the tables for which `may_lose` returns true.
-fn damage_checkpoint(disk: &mut VirtualDisk, root: &Root, rng: &mut Rng, may_lose: impl Fn([u8; 2]) -> bool) {
+/// Damages the first copy of the checkpoint's index, and the leaves for which `is_lost` returns true.
+fn damage_checkpoint(disk: &mut VirtualDisk, root: &Root, mut is_lost: impl FnMut(&IndexedLeaf) -> bool) {
     let (mut scan, mut offsets) = (IndexScan::new(&root.manifest).unwrap(), Vec::new());
     let mut leaves = Vec::new();
-    while !scan.step(|leaf| leaves.push(leaf.leaf_request())).unwrap() {
+    while !scan.step(|leaf| leaves.push(leaf.clone())).unwrap() {
         while let Some(read) = scan.next_read() {
             let bytes =
                 quorate_storage::read_blocking(root, read.offset, read.len, |file, at, buf| disk.read(file, at, buf));
@@ -20,7 +24,7 @@ fn damage_checkpoint(disk: &mut VirtualDisk, root: &Root, rng: &mut Rng, may_los
             offsets.push(read.offset);
         }
     }
-    offsets.extend(leaves.iter().filter(|leaf| may_lose(leaf.id) && rng.chance(0.5)).map(|leaf| leaf.offset()));
+    offsets.extend(leaves.iter().filter(|leaf| is_lost(leaf)).map(|leaf| leaf.offset()));
     for offset in offsets {
         let (file, start) = locate(root.extent(offset / root.extent_bytes).unwrap().slot, root.extent_bytes);
         disk.flip_bit(file, start + offset % root.extent_bytes, 0);
@@ -37,6 +41,19 @@ fn common_checkpoint(world: &World) -> Option<Index> {
     newest_index(1).filter(|_| (2..=3).all(|node| newest_index(node) == newest_index(1)))
 }
 
+/// Stops all members, and damages their checkpoints at `index`.
+fn damage_all(world: &mut World, index: Index, mut is_lost: impl FnMut(NodeId, &IndexedLeaf) -> bool) {
+    for node in [1, 2, 3].map(NodeId) {
+        world.kill(node, true);
+        let disk = &mut world.machines[node].disk;
+        let root = decode_root(&disk.contents()[&File::Snapshot(index)]).unwrap();
+        damage_checkpoint(disk, &root, |leaf| is_lost(node, leaf));
+        // No older checkpoint may stand in.
+        let older_roots = disk.snapshot_files().into_iter().filter(|file| *file != File::Snapshot(index));
+        older_roots.for_each(|file| disk.flip_bit(file, 0, 0));
+    }
+}
+
 #[test]
 fn members_recover_if_each_table_is_intact_somewhere() {
     let mut damaged_worlds = 0;
@@ -45,16 +62,11 @@ fn members_recover_if_each_table_is_intact_somewhere() {
         world.defragment(NodeId(1));
         while common_checkpoint(&world).is_none() && world.clients.acked_count < 1_000 && world.step() {}
         let Some(index) = common_checkpoint(&world) else { continue };
-        for node in [1, 2, 3].map(NodeId) {
-            world.kill(node, true);
-            let disk = &mut world.machines[node].disk;
-            let root = decode_root(&disk.contents()[&File::Snapshot(index)]).unwrap();
-            damage_checkpoint(disk, &root, &mut rng, |[realm, table]| (realm ^ table ^ seed as u8) % 3 + 1 != node.0);
-            // No older checkpoint may stand in.
-            let older_roots = disk.snapshot_files().into_iter().filter(|file| *file != File::Snapshot(index));
-            older_roots.for_each(|file| disk.flip_bit(file, 0, 0));
-            world.start_after(node, Nanos::from_millis(rng.below(20)));
-        }
+        damage_all(&mut world, index, |node, leaf| {
+            let [realm, table] = leaf.leaf_request().id;
+            (realm ^ table ^ seed as u8) % 3 + 1 != node.0 && rng.chance(0.5)
+        });
+        (1..=3).for_each(|node| world.start_after(NodeId(node), Nanos::from_millis(rng.below(20))));
         let target_index = Index(world.oracles.commit_index().0 + 20);
         run_until(&mut world, &format!("all members of world {seed} apply new batches"), |world| {
             world.machines.processes().filter(|(_, process)| process.core.apply.applied() > target_index).count() == 3
@@ -62,4 +74,80 @@ fn members_recover_if_each_table_is_intact_somewhere() {
         damaged_worlds += 1;
     }
     assert!(damaged_worlds >= 6, "{damaged_worlds}");
+}
+
+/// Submits a write of the `kv` realm to node 1, as the first command of an edge that does not exist.
+fn submit(world: &mut World, edge_id: u8, op: Op) {
+    let process = world.machines[NodeId(1)].process.as_mut().unwrap();
+    let (origin, mut commands) =
+        (quorate_base::Origin::new(NodeId(1), edge_id, process.core.order.replica().boot()), Vec::new());
+    Envelope { realm: RealmId::Kv as u8, kind: ops::WRITE, origin, sequence: 1, ..Envelope::default() }
+        .write(&op.encode(), &mut commands);
+    process.edges[0].to_order.send_or_queue(EdgeIn::Proposals(Proposals {
+        origin,
+        first_sequence: 1,
+        count: 1,
+        commands,
+    }));
+    world.wake(NodeId(1), Nanos(0));
+}
+
+fn on_all(world: &World, condition: impl Fn(&Process) -> bool) -> bool {
+    world.machines.processes().filter(|(_, process)| condition(process)).count() == 3
+}
+
+fn loss_report(process: &Process) -> LossReport {
+    process.core.order.status(Nanos(0)).loss_report
+}
+
+/// A put of the lost key races with the discovery of the loss, and crashes race with the drop.
+#[test]
+fn members_drop_a_lost_leaf_at_the_same_position() {
+    let put = |key: u8| Op::Put(Put { key: vec![b'k', key], value: vec![key; 2500], ..Put::default() });
+    let key_count = |process: &Process| process.core.apply.machine().kv().counts().0;
+    let mut outcomes = [0, 0];
+    for seed in 1..=24 {
+        let (mut world, mut rng) = (serving_world(seed), Rng::new(seed));
+        if world.swarm.feature_level < FEATURE_LEVEL || world.swarm.has_upgrades {
+            continue;
+        }
+        (0..4).for_each(|key| submit(&mut world, 20 + key, put(key)));
+        run_until(&mut world, "the keys exist", |world| on_all(world, |process| key_count(process) == 4));
+        let last_index = world.oracles.commit_index();
+        world.defragment(NodeId(1));
+        while common_checkpoint(&world) < Some(last_index) && world.clients.acked_count < 1_000 && world.step() {}
+        let Some(index) = common_checkpoint(&world).filter(|index| *index >= last_index) else { continue };
+        damage_all(&mut world, index, |_, leaf| leaf.first_key() == b"k\x02");
+        (1..=3).for_each(|node| world.start_after(NodeId(node), Nanos(0)));
+        run_until(&mut world, "all members run", |world| on_all(world, |_| true));
+        submit(&mut world, 20, put(2));
+        let is_decided = |process: &Process| {
+            let is_blocked = loss_report(process).blocked_command.is_some();
+            loss_report(process).losses.len() == 1 && (is_blocked || process.core.apply.applied().0 > index.0 + 100)
+        };
+        run_until(&mut world, &format!("world {seed} finds the loss"), |world| {
+            on_all(world, is_decided) && world.leader().is_some()
+        });
+
+        let leader = world.leader().unwrap();
+        let process = world.machines[leader].process.as_mut().unwrap();
+        let LossReport { losses, blocked_command } = loss_report(process);
+        process.admin.requests.send((u64::MAX, AdminRequest::Drop(vec![losses[0].range.clone()], blocked_command)));
+        world.wake(leader, Nanos(0));
+        run_until(&mut world, &format!("world {seed} drops it"), |world| {
+            loss_report(process_of(world, leader)).losses.is_empty()
+        });
+        for node in [1, 2, 3].map(NodeId) {
+            (0..rng.below(30)).for_each(|_| _ = world.step());
+            world.kill(node, false);
+            world.start_after(node, Nanos::from_millis(rng.below(20)));
+        }
+        let target_index = Index(world.oracles.commit_index().0 + 20);
+        run_until(&mut world, &format!("world {seed} serves again"), |world| {
+            on_all(world, |process| process.core.apply.applied() > target_index)
+        });
+        assert!(on_all(&world, |process| key_count(process) == 3 + u64::from(blocked_command.is_some())), "{seed}");
+        outcomes[usize::from(blocked_command.is_some())] += 1;
+    }
+    assert!(outcomes.iter().all(|count| *count > 0), "{outcomes:?}");
 }

@@ -4,7 +4,7 @@
 //! each record that the realm needs at startup (its *summary*, see [`SummaryFn`](super::SummaryFn)). The leaves of those tables
 //! can stay on disk.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_base::checksum::hash64;
 
@@ -60,6 +60,8 @@ pub struct CheckpointOpener {
     histories: BTreeMap<PartId, History>,
     /// If set, only about this many bytes of a history stay in memory. Call [`History::attach`] before reading the rest.
     pub history_bytes_max: Option<u64>,
+    /// The offsets of damaged leaves that stay on disk, if their tables allow that.
+    pub lost_offsets: BTreeSet<u64>,
     builders: TableBuilders,
     /// One table per part of the manifest. Empty until the index is merged.
     tables: Vec<Table>,
@@ -113,6 +115,14 @@ impl CheckpointOpener {
         })
     }
 
+    /// Makes all histories empty. Call this before the first read. The result must not be saved as a checkpoint.
+    pub fn omit_histories(&mut self) {
+        self.manifest.blocks.clear();
+        for part in self.manifest.parts.iter_mut().filter(|part| part.id[1] == HISTORY_TABLE) {
+            *part = Part { count: 0, digest: 0, ..*part };
+        }
+    }
+
     fn on_block_read(&mut self, index: usize, bytes: &[u8]) -> Result<(), CorruptionError> {
         self.manifest.blocks[index].location.verify_checksum(hash64(bytes))?;
         self.early_blocks.insert(index, bytes.to_vec());
@@ -135,7 +145,9 @@ impl CheckpointOpener {
             let index = self.manifest.parts.partition_point(|part| part.id < id);
             let bytes = leaf_ref.location.slice(offset, bytes);
             if self.manifest.parts[index].has_summaries && self.builders.leaf_mode == LeafMode::Verify {
-                self.decoder.verify(leaf_ref, bytes)?;
+                if !self.lost_offsets.contains(&{ leaf_ref.location.offset }) {
+                    self.decoder.verify(leaf_ref, bytes)?;
+                }
             } else {
                 let image = self.decoder.decode(leaf_ref, bytes)?;
                 if !self.tables[index].install_leaf(leaf_ref, image, &mut self.builders.key) {

@@ -165,6 +165,8 @@ pub struct RepairResponder {
     /// The position in `source.leaves` up to which the reads have started.
     read_position: usize,
     decoder: LeafDecoder,
+    /// Where the reads have found damage.
+    pub damaged_locations: Vec<Location>,
 }
 
 impl RepairResponder {
@@ -173,7 +175,12 @@ impl RepairResponder {
         let is_large = |leaf: &LeafRequest| leaf.leaf_ref.location.len as usize > 2 * PAGE_MAX;
         let may_be_large = request.records == 1 || request.is_for_history();
         source.leaves.retain(|leaf| may_be_large || !matches!(leaf, SavedLeaf::Evicted(leaf) if is_large(leaf)));
-        RepairResponder { source, read_position: 0, decoder: LeafDecoder::default() }
+        RepairResponder { source, read_position: 0, decoder: LeafDecoder::default(), damaged_locations: Vec::new() }
+    }
+
+    /// Whether the source had any records to read. A node that is still loading has none in its state.
+    pub fn has_source(&self) -> bool {
+        !self.source.leaves.is_empty() || self.source.block.is_some()
     }
 
     /// Whether all reads have completed.
@@ -217,6 +224,7 @@ impl ReadTask for RepairResponder {
             && let SavedLeaf::Evicted(leaf) = self.source.leaves[position]
         {
             self.source.leaves[position] = SavedLeaf::Superseded;
+            self.damaged_locations.extend((!leaf.is_intact(bytes)).then_some(leaf.leaf_ref.location));
             if leaf.id[1] == HISTORY_TABLE {
                 self.source.block = Some((leaf.leaf_ref.records as usize, bytes.to_vec()));
             } else if let Ok(image) = self.decoder.decode(leaf.leaf_ref, bytes) {

@@ -13,6 +13,7 @@ use quorate_base::checksum::hash64;
 use quorate_base::ports::TempFile;
 
 use super::{Block, History};
+use crate::loss::{self, Unreadable};
 use crate::table::{LeafReader, LeafRequest, OnDamage};
 
 /// Readers pause once the cached blocks have this size.
@@ -68,6 +69,14 @@ impl Block {
         self.summary.is_some()
     }
 
+    /// Reports `error` to `loss::catch`, and returns as many entries of zeros as this block has.
+    pub(super) fn substitute(&self, error: Unreadable) -> Block {
+        const ENTRY_BYTES: usize = 48;
+        loss::raise(error);
+        let ends = Vec::from_iter((1..=self.ends.len()).map(|count| ((count * ENTRY_BYTES) as u32).to_le_bytes()));
+        Block { first: self.first, bytes: vec![0; ends.len() * ENTRY_BYTES], ends, ..Block::default() }
+    }
+
     fn spilled(&self) -> Option<&SpilledBytes> {
         self.summary.as_ref()?.spilled.as_ref()
     }
@@ -117,34 +126,46 @@ impl Paging {
     }
 
     /// Reads an evicted block. See `LeafRequest::read`.
-    pub fn read(&self, block: &Block, on_damage: OnDamage) -> Option<Block> {
-        let bytes = block.read_spilled().or_else(|| {
-            let (reader, request) = self.locate(block).expect("an evicted block is in the checkpoint");
-            Some(request.read(reader, on_damage)?.split_off(block.ends.as_flattened().len()))
-        })?;
-        Some(Block { first: block.first, ends: block.ends.clone(), bytes, ..Block::default() })
+    pub fn read(&self, block: &Block, on_damage: OnDamage) -> Result<Block, Unreadable> {
+        let bytes = match block.read_spilled() {
+            Some(bytes) => bytes,
+            None => {
+                let (reader, request) = self.locate(block).expect("an evicted block is in the checkpoint");
+                request.read(reader, on_damage)?.split_off(block.ends.as_flattened().len())
+            }
+        };
+        Ok(Block { first: block.first, ends: block.ends.clone(), bytes, ..Block::default() })
     }
 
     /// Returns the block with its entries.
     #[inline]
     pub fn load<'a>(&'a self, block: &'a Block) -> &'a Block {
-        if block.is_evicted() { self.cache(block, OnDamage::Wait).expect("the read has waited") } else { block }
+        if block.is_evicted() { self.load_evicted(block) } else { block }
     }
 
     #[cold]
-    fn cache(&self, block: &Block, on_damage: OnDamage) -> Option<&Block> {
-        let read_cache = self.read_cache.get_or_init(Box::default);
-        read_cache.get(&block.first).or_else(|| {
-            self.read_cache_bytes.fetch_add(block.stored_len(), Ordering::Relaxed);
-            let recent_blocks = self.recent_blocks.as_ref().expect("a block is evicted");
-            let lock = || recent_blocks.lock().expect("no holder of this lock can panic");
-            let recent_block = lock().extract_if(.., |other| other.first == block.first).next();
-            let block = recent_block.or_else(|| self.read(block, on_damage).map(Arc::new))?;
-            let mut recent_blocks = lock();
-            recent_blocks.insert(0, block.clone());
-            recent_blocks.truncate(RECENT_BLOCKS_MAX);
-            Some(read_cache.insert(block.first, block))
+    fn load_evicted(&self, block: &Block) -> &Block {
+        self.cache(block, OnDamage::Wait).unwrap_or_else(|error| {
+            // The substitute makes the reader pause, and no later reader finds it.
+            self.read_cache_bytes.fetch_add(READ_CACHE_BYTES_MAX, Ordering::Relaxed);
+            self.read_cache.get_or_init(Box::default).insert(!block.first, block.substitute(error).into())
         })
+    }
+
+    fn cache(&self, block: &Block, on_damage: OnDamage) -> Result<&Block, Unreadable> {
+        let read_cache = self.read_cache.get_or_init(Box::default);
+        if let Some(block) = read_cache.get(&block.first) {
+            return Ok(block);
+        }
+        self.read_cache_bytes.fetch_add(block.stored_len(), Ordering::Relaxed);
+        let recent_blocks = self.recent_blocks.as_ref().expect("a block is evicted");
+        let lock = || recent_blocks.lock().expect("no holder of this lock can panic");
+        let recent_block = lock().extract_if(.., |other| other.first == block.first).next();
+        let block = recent_block.map_or_else(|| self.read(block, on_damage).map(Arc::new), Ok)?;
+        let mut recent_blocks = lock();
+        recent_blocks.insert(0, block.clone());
+        recent_blocks.truncate(RECENT_BLOCKS_MAX);
+        Ok(read_cache.insert(block.first, block))
     }
 
     fn clear_read_cache(&mut self) {
@@ -257,8 +278,9 @@ impl History {
     /// Loads entry `number` into the read cache if it is evicted. Returns false while its block is being repaired.
     #[must_use]
     pub fn cache_entry(&self, number: u64) -> bool {
-        self.block_of(number)
-            .is_none_or(|block| !block.is_evicted() || self.paging.cache(block, OnDamage::Retry).is_some())
+        self.block_of(number).is_none_or(|block| {
+            !block.is_evicted() || self.paging.cache(block, OnDamage::Retry).err() != Some(Unreadable::Repairing)
+        })
     }
 
     /// See `Table::should_pause`.

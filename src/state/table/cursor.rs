@@ -13,6 +13,8 @@ struct Cursor<'a> {
     depth: usize,
     page: PageView<'a>,
     paging: &'a Paging,
+    /// The cursor enters no leaf whose keys are all beyond this key.
+    limit: Option<&'a [u8]>,
 }
 
 /// An iterator over records in ascending key order.
@@ -35,11 +37,13 @@ enum Seek<'k> {
     First,
     Last,
     Key(&'k [u8]),
+    Before(&'k [u8]),
 }
 
 impl<'a> Cursor<'a> {
     fn new(table: &'a Table, seek: Seek<'_>) -> Cursor<'a> {
-        let mut cursor = Cursor { path: [None; DEPTH_MAX], depth: 0, page: PageView(&[]), paging: &table.pool.paging };
+        let mut cursor =
+            Cursor { path: [None; DEPTH_MAX], depth: 0, page: PageView(&[]), paging: &table.pool.paging, limit: None };
         match &table.root {
             Node::Leaf(leaf) => cursor.page = PageView(cursor.paging.page(leaf)),
             Node::Inner(inner) => cursor.descend(inner, seek),
@@ -65,6 +69,7 @@ impl<'a> Cursor<'a> {
                 Seek::First => 0,
                 Seek::Last => node.children.len() - 1,
                 Seek::Key(key) => node.find(key),
+                Seek::Before(key) => node.find_before(key),
             };
             match self.enter_child(node, index) {
                 Some(child) => node = child,
@@ -81,6 +86,11 @@ impl<'a> Cursor<'a> {
             let last_index = node.children.len() - 1;
             if index == if is_forward { last_index } else { 0 } {
                 continue;
+            }
+            if let Some((limit, separator)) = self.limit.zip(node.upper_bound(index - usize::from(!is_forward)))
+                && if is_forward { separator >= limit } else { separator <= limit }
+            {
+                return false;
             }
             let index = if is_forward { index + 1 } else { index - 1 };
             if let Some(child) = self.enter_child(node, index) {
@@ -106,6 +116,12 @@ impl<'a> Ascend<'a> {
         };
         Ascend { cursor, index }
     }
+
+    /// Avoids reading leaves that hold only keys from `limit` on. The iterator may still yield some such keys.
+    pub fn within(mut self, limit: Option<&'a [u8]>) -> Self {
+        self.cursor.limit = limit;
+        self
+    }
 }
 
 impl<'a> Iterator for Ascend<'a> {
@@ -126,7 +142,8 @@ impl<'a> Iterator for Ascend<'a> {
 impl<'a> Descend<'a> {
     pub(super) fn new(table: &'a Table, from: Bound<&[u8]>) -> Descend<'a> {
         let seek = match from {
-            Bound::Included(key) | Bound::Excluded(key) => Seek::Key(key),
+            Bound::Included(key) => Seek::Key(key),
+            Bound::Excluded(key) => Seek::Before(key),
             Bound::Unbounded => Seek::Last,
         };
         let cursor = Cursor::new(table, seek);
@@ -136,6 +153,12 @@ impl<'a> Descend<'a> {
             Bound::Unbounded => cursor.page.count(),
         };
         Descend { cursor, index }
+    }
+
+    /// Avoids reading leaves that hold only keys below `limit`. The iterator may still yield some such keys.
+    pub fn within(mut self, limit: Option<&'a [u8]>) -> Self {
+        self.cursor.limit = limit;
+        self
     }
 }
 

@@ -6,7 +6,7 @@ use triomphe::Arc;
 
 use super::Table;
 use super::inner::{Children, Node};
-use super::leaf::{Leaf, OnDamage};
+use super::leaf::Leaf;
 use super::page::{Key, Page, PageView};
 use super::paging::Paging;
 
@@ -79,7 +79,7 @@ impl FrozenTable {
                             }
                             run.push(*next);
                         }
-                        let pages = self.paging.read(&run, OnDamage::Wait).expect("the read has waited");
+                        let pages = self.paging.read_pages(&run);
                         self.read_ahead.extend(pages.into_iter().rev());
                     }
                     return self.read_ahead.pop();

@@ -290,6 +290,12 @@ impl Inner {
         self.separators.find(key)
     }
 
+    /// The index of the child whose range covers the keys just below `key`.
+    pub fn find_before(&self, key: &[u8]) -> usize {
+        let index = self.find(key);
+        index - usize::from(index > 0 && self.separators.get(index - 1) == key)
+    }
+
     /// Prefetches the memory that `begin_find` reads.
     #[inline]
     pub fn prefetch_sample(&self) {

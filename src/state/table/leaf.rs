@@ -1,13 +1,13 @@
 //! A parent's reference to a leaf, which is either a page in memory or a location in a checkpoint.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::Poll;
 
 use quorate_base::checksum::hash64;
 
 use super::image::LeafDecoder;
 use super::page::{Page, PageView};
 use crate::location::{CorruptionError, Location, PartId};
+use crate::loss::{self, Unreadable};
 use crate::snapshot::HISTORY_TABLE;
 
 #[derive(Clone)]
@@ -51,9 +51,10 @@ pub type PrefetchSet = Vec<LeafRequest>;
 pub trait LeafReader: Send + Sync {
     /// Reads a byte range of the checkpoint stream with a blocking call. Returns an empty vector on failure.
     fn read(&self, offset: u64, len: usize) -> Vec<u8>;
-    /// Starts the repair of a damaged leaf or history block, or returns its result. `None` means that no copy was found.
-    fn repair(&self, _leaf: LeafRequest, _on_damage: OnDamage) -> Poll<Option<Vec<u8>>> {
-        Poll::Ready(None)
+    /// Starts the repair of a damaged leaf or history block, or returns its result. `None` means that the repair has failed, but a
+    /// peer may have other versions of the records.
+    fn repair(&self, _leaf: LeafRequest, _on_damage: OnDamage) -> Option<Result<Vec<u8>, Unreadable>> {
+        Some(Err(Unreadable::Lost(None)))
     }
     /// Reports that a leaf which a reader needs is damaged and could not be repaired. The node must restart.
     fn on_fatal_damage(&self, error: &CorruptionError);
@@ -79,19 +80,22 @@ impl LeafRequest {
             }
     }
 
-    /// Reads and verifies the stored form, and has it repaired if necessary. Returns `None` only for `OnDamage::Retry`. Callers can
-    /// neither handle an error nor continue without the records, so the process terminates if the repair fails.
-    pub(crate) fn read(self, reader: &dyn LeafReader, on_damage: OnDamage) -> Option<Vec<u8>> {
+    /// Reads and verifies the stored form, and has it repaired if necessary. Fails only for `OnDamage::Retry`, or within
+    /// `loss::catch`. Other callers cannot continue without the records, so the process terminates.
+    pub(crate) fn read(self, reader: &dyn LeafReader, on_damage: OnDamage) -> Result<Vec<u8>, Unreadable> {
         let bytes = reader.read(self.offset(), self.leaf_ref.location.len as usize);
         if self.is_intact(&bytes) {
-            return Some(bytes);
+            return Ok(bytes);
         }
-        let Poll::Ready(bytes) = reader.repair(self, on_damage) else { return None };
-        bytes.or_else(|| {
-            let error = CorruptionError::Checksum { offset: self.offset() };
-            reader.on_fatal_damage(&error);
-            panic!("the checkpoint is damaged: {error}");
-        })
+        let scope = if on_damage == OnDamage::Retry { Some(on_damage) } else { loss::scope() };
+        reader
+            .repair(self, scope.unwrap_or(on_damage))
+            .filter(|result| result.is_ok() || scope.is_some())
+            .unwrap_or_else(|| {
+                let error = CorruptionError::Checksum { offset: self.offset() };
+                reader.on_fatal_damage(&error);
+                panic!("the checkpoint is damaged: {error}");
+            })
     }
 
     /// The leaf's offset in the byte stream that checkpoints append to. This offset identifies the leaf.

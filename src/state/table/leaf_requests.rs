@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::image::LeafImage;
 use super::inner::{Children, Inner, Node};
-use super::leaf::{Leaf, LeafRequest, OnDamage, PrefetchSet};
+use super::leaf::{Leaf, LeafRequest, PrefetchSet};
 use super::{SavedLeaf, Table};
 
 /// The maximum number of records that a scan visits per step if each record may cost a blocking read.
@@ -97,7 +97,7 @@ impl Table {
     #[must_use]
     pub fn cache_key(&self, key: &[u8]) -> bool {
         let Leaf::Evicted(leaf_ref) = self.leaves_from(key).0[0] else { return true };
-        self.pool.paging.cache_leaf(leaf_ref, OnDamage::Retry).is_some()
+        self.pool.paging.cache_leaf(leaf_ref)
     }
 
     /// Like `for_each_leaf`, but includes the leaf of the next record. A scan reads that record to learn where it must stop.

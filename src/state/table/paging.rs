@@ -14,6 +14,7 @@ use super::leaf::{Leaf, LeafReader, LeafRef, LeafRequest, OnDamage, ResidentLeaf
 use super::page::{Key, Page, PageView};
 use super::{FIRST_GENERATION, Table};
 use crate::location::{CorruptionError, Location, PartId};
+use crate::loss::{self, Unreadable};
 
 /// The bytes of leaves that one turn may read with blocking calls. Each leaf counts as at least `CACHED_LEAF_BYTES_MIN`.
 const READ_CACHE_BYTES_MAX: usize = 4 << 20;
@@ -56,7 +57,8 @@ impl Paging {
     }
 
     pub fn for_view(&self) -> Paging {
-        Paging::new(self.id, self.reader.clone(), self.evicted_count)
+        // A view that needs no checkpoint must not keep one on the disk.
+        Paging::new(self.id, self.reader.as_ref().filter(|_| self.evicted_count > 0).cloned(), self.evicted_count)
     }
 
     /// Returns the leaf's page, with a blocking read if the leaf is evicted.
@@ -70,25 +72,35 @@ impl Paging {
 
     #[cold]
     fn read_cached(&self, leaf_ref: LeafRef) -> &[u8] {
-        self.cache_leaf(leaf_ref, OnDamage::Wait).expect("the read has waited")
-    }
-
-    pub fn cache_leaf(&self, leaf_ref: LeafRef, on_damage: OnDamage) -> Option<&[u8]> {
         let (read_cache, offset) = (self.read_cache.get_or_init(Box::default), leaf_ref.location.offset);
-        read_cache.get(&offset).or_else(|| {
-            self.read_cache_bytes
-                .fetch_add(CACHED_LEAF_BYTES_MIN.max(leaf_ref.location.len as usize), Ordering::Relaxed);
-            Some(read_cache.insert(offset, self.read(&[leaf_ref], on_damage)?.remove(0)))
+        read_cache.get(&offset).unwrap_or_else(|| {
+            let page = self.read_pages(&[leaf_ref]).remove(0);
+            // The substitute for an unreadable page makes the reader pause, and no later reader finds it.
+            let (key, bytes) = match PageView(&page).count() {
+                0 => (u64::MAX, READ_CACHE_BYTES_MAX),
+                _ => (offset, CACHED_LEAF_BYTES_MIN.max(page.len())),
+            };
+            self.read_cache_bytes.fetch_add(bytes, Ordering::Relaxed);
+            read_cache.insert(key, page)
         })
     }
 
-    /// Loads `leaves` into the read cache, coalescing adjacent reads. Returns false while one of them is being repaired.
-    pub fn cache_leaves(&self, leaves: &[LeafRef]) -> bool {
-        let Some(pages) = self.read(leaves, OnDamage::Retry) else { return false };
-        for (leaf_ref, page) in leaves.iter().zip(pages) {
-            self.read_cache.get_or_init(Box::default).insert(leaf_ref.location.offset, page);
+    /// Like `cache_leaves`, but counts towards the limit of a turn.
+    pub fn cache_leaf(&self, leaf_ref: LeafRef) -> bool {
+        if self.read_cache.get().is_some_and(|read_cache| read_cache.get(&{ leaf_ref.location.offset }).is_some()) {
+            return true;
         }
-        true
+        self.read_cache_bytes.fetch_add(CACHED_LEAF_BYTES_MIN.max(leaf_ref.location.len as usize), Ordering::Relaxed);
+        self.cache_leaves(&[leaf_ref])
+    }
+
+    /// Loads `leaves` into the read cache, coalescing adjacent reads. Returns false while one of them is being repaired. Skips lost
+    /// leaves, because the reader may not need them.
+    pub fn cache_leaves(&self, leaves: &[LeafRef]) -> bool {
+        leaves.iter().zip(self.read(leaves, OnDamage::Retry)).all(|(leaf_ref, page)| {
+            let read_cache = self.read_cache.get_or_init(Box::default);
+            page.map(|page| _ = read_cache.insert(leaf_ref.location.offset, page)) != Err(Unreadable::Repairing)
+        })
     }
 
     /// Brings the leaf into memory, with a blocking read if it is evicted.
@@ -102,15 +114,21 @@ impl Paging {
         resident
     }
 
-    /// Reads `leaves` with blocking calls. See `LeafRequest::read`.
-    pub fn read(&self, leaves: &[LeafRef], on_damage: OnDamage) -> Option<Vec<Page>> {
+    /// Reads `leaves` with blocking calls. Within `loss::catch`, an unreadable leaf yields an empty page.
+    pub fn read_pages(&self, leaves: &[LeafRef]) -> Vec<Page> {
+        let pages = self.read(leaves, OnDamage::Wait).into_iter();
+        pages.map(|page| page.map_err(loss::raise).unwrap_or_else(|()| super::page::empty())).collect()
+    }
+
+    fn read(&self, leaves: &[LeafRef], on_damage: OnDamage) -> Vec<Result<Page, Unreadable>> {
         let read_single = |&leaf_ref: &LeafRef| {
             let reader = self.reader.as_deref().expect("a table with evicted leaves has a reader");
             let bytes = LeafRequest { id: self.id, leaf_ref }.read(reader, on_damage)?;
-            Some(LeafDecoder::default().decode(leaf_ref, &bytes).expect("the leaf was verified").0)
+            Ok(LeafDecoder::default().decode(leaf_ref, &bytes).expect("the leaf was verified").0)
         };
         // Try all leaves, so that their repairs run in parallel.
-        self.try_read(leaves).ok().or_else(|| Vec::from_iter(leaves.iter().map(read_single)).into_iter().collect())
+        self.try_read(leaves)
+            .map_or_else(|_| leaves.iter().map(read_single).collect(), |pages| pages.into_iter().map(Ok).collect())
     }
 
     fn try_read(&self, leaves: &[LeafRef]) -> Result<Vec<Page>, CorruptionError> {
@@ -248,7 +266,7 @@ impl Table {
 
     /// A mutable `leaves_from`, for changes that do not alter the records. The caller may raise a leaf's generation up to
     /// `generation`.
-    fn leaves_from_mut(&mut self, key: &[u8], generation: u32) -> &mut [Leaf] {
+    pub(super) fn leaves_from_mut(&mut self, key: &[u8], generation: u32) -> &mut [Leaf] {
         let mut node = match &mut self.root {
             Node::Leaf(leaf) => return std::slice::from_mut(leaf),
             Node::Inner(inner) => triomphe::Arc::make_mut(inner),

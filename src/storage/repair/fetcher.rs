@@ -12,8 +12,8 @@ use quorate_state::checkpoint::IndexedLeaf;
 use quorate_state::table::LeafRequest;
 
 use super::scan::Scan;
-use super::{RETRY_INTERVAL, RepairServer};
-use crate::message::StorageOut;
+use super::{DAMAGED_RESPONSE, RETRY_INTERVAL, RepairServer};
+use crate::message::{LoadKind, StorageOut};
 use crate::reads::DamagedRange;
 use crate::stage::Context;
 
@@ -48,6 +48,8 @@ struct Request {
     send_at: Nanos,
     /// The members that do not have these records. `None` is this node.
     denials: BTreeSet<Option<NodeId>>,
+    /// Whether one of these peers has an intact, but different version.
+    has_other_version: bool,
 }
 
 impl DamagedRange {
@@ -68,7 +70,11 @@ impl Fetcher {
     pub fn on_read(&mut self, cx: &mut Context, read_id: u64, bytes: &[u8]) {
         self.scan.iter_mut().for_each(|(scan, _)| scan.on_read(cx, read_id, bytes));
         if let Some(leaf) = self.reported_leaves.remove(&read_id) {
-            cx.config.volume.damage().end_report(leaf, leaf.is_intact(bytes));
+            cx.config.volume.damage().end_report(
+                leaf,
+                leaf.is_intact(bytes),
+                cx.reads.lost_offsets.contains(&leaf.offset()),
+            );
             self.forget_failures_at = Some(cx.now.plus(Nanos::from_millis(1_000)));
         }
     }
@@ -78,8 +84,15 @@ impl Fetcher {
         let Some(job) = self.jobs.values_mut().find(|job| job.requests.contains_key(&request_id)) else { return };
         let request = job.requests.get_mut(&request_id).expect("found above");
         let leaf = request.leaf.leaf_request();
+        if from.is_some() && bytes != DAMAGED_RESPONSE || leaf.is_intact(&bytes) {
+            request.has_other_version = true;
+            cx.reads.lost_offsets.remove(&leaf.offset());
+        }
         if !leaf.is_intact(&bytes) {
             request.denials.insert(from);
+            if !request.has_other_version && request.denials.len() as u64 > cx.config.volume.peer_count.read() {
+                cx.reads.lost_offsets.insert(leaf.offset());
+            }
             return;
         }
         job.requests.remove(&request_id);
@@ -92,9 +105,9 @@ impl Fetcher {
         cx.config.volume.damage().add_repaired(leaf, bytes);
     }
 
-    /// Does a bounded amount of work, and returns the time of the next poll. While `is_loading`, the node has nothing to serve, so
+    /// Does a bounded amount of work, and returns the time of the next poll. During a `load`, the node has nothing to serve, so
     /// it waits for a peer to connect before it gives up.
-    pub fn poll(&mut self, cx: &mut Context, server: &mut RepairServer, is_loading: bool) -> Nanos {
+    pub fn poll(&mut self, cx: &mut Context, server: &mut RepairServer, load: Option<LoadKind>) -> Nanos {
         for (id, range) in std::mem::take(&mut cx.reads.repairs) {
             let leaf = range.leaf.clone();
             self.jobs.insert(id, Job { range, located_at: leaf.as_ref().map(|_| cx.now), requests: BTreeMap::new() });
@@ -110,7 +123,14 @@ impl Fetcher {
             return self.forget_failures_at.unwrap_or(Nanos::MAX);
         }
         let (scan_at, peer_count) = (self.poll_scan(cx), cx.config.volume.peer_count.read());
-        if is_loading && peer_count > 0 && cx.config.volume.connected_peer_count.read() == 0 {
+        // A silent peer may have the last copy. If no other peer can help, the node waits for it.
+        let mut requests = self.jobs.values().flat_map(|job| job.requests.values());
+        let awaits_last_copy = load == Some(LoadKind::LastResort)
+            && requests.any(|request| !request.has_other_version && request.denials.iter().any(Option::is_some));
+        if awaits_last_copy && let Some(suppressed) = cx.throttle("last copy") {
+            tracing::warn!(suppressed, "a page is damaged on all members that have responded; waiting for the others");
+        }
+        if awaits_last_copy || load.is_some() && peer_count > 0 && cx.config.volume.connected_peer_count.read() == 0 {
             self.progress_at = cx.now;
         }
         let (now, timeout) = (cx.now, cx.config.limits.repair_timeout);
@@ -165,7 +185,10 @@ impl Fetcher {
             tracing::error!(key, suppressed, "{message}");
         }
         self.last_request_id += 1;
-        job.requests.insert(self.last_request_id, Request { leaf, send_at: cx.now, denials: BTreeSet::new() });
+        job.requests.insert(
+            self.last_request_id,
+            Request { leaf, send_at: cx.now, denials: BTreeSet::new(), has_other_version: false },
+        );
     }
 
     fn send_requests(&mut self, cx: &mut Context, server: &mut RepairServer) {

@@ -10,6 +10,7 @@ use quorate_base::{Nanos, NodeId};
 use quorate_journal::pages::Root;
 use quorate_state::checkpoint::{RepairRequest, RepairResponder, RepairSource};
 
+use super::DAMAGED_RESPONSE;
 use super::scan::Scan;
 use crate::checkpointer::Checkpointer;
 use crate::message::{StateRequest, StorageOut};
@@ -36,6 +37,8 @@ struct Job {
     request_id: u64,
     request: RepairRequest,
     has_asked_apply: bool,
+    /// Whether this node's newest version of the records is damaged. `None` until a version is found.
+    is_damaged: Option<bool>,
     /// The checkpoints that remain to be scanned. The last one is next.
     roots: Vec<Arc<Root>>,
     phase: Phase,
@@ -73,12 +76,21 @@ impl Job {
             reads.start_reads(&mut **responder, &mut cx.reads);
             return false;
         }
+        if self.has_asked_apply && responder.has_source() {
+            self.is_damaged.get_or_insert(!responder.damaged_locations.is_empty());
+        }
+        if let Some(reads) = reads.as_ref().filter(|_| self.peer.is_some()) {
+            for location in &responder.damaged_locations {
+                cx.reads.on_damage(&reads.root, location.offset, location.len as usize);
+            }
+        }
         self.phase = match responder.response(&self.request) {
             Some(bytes) => Phase::Done(bytes),
             None if !std::mem::replace(&mut self.has_asked_apply, true) => {
                 cx.send_to_apply(StateRequest::Find(id, self.request.clone()));
                 Phase::AwaitingApply
             }
+            None if self.roots.is_empty() && self.is_damaged == Some(true) => Phase::Done(DAMAGED_RESPONSE.into()),
             None if self.roots.is_empty() => Phase::Done(Vec::new()),
             None => Phase::AwaitingScan,
         };
@@ -92,7 +104,15 @@ impl RepairServer {
         let is_accepted = jobs.clone().count() < JOBS_PER_MEMBER_MAX && jobs.all(|job| job.request_id != request_id);
         if let Some(request) = RepairRequest::decode(request).filter(|_| is_accepted) {
             self.last_job_id += 1;
-            let job = Job { peer, request_id, request, has_asked_apply: false, roots: Vec::new(), phase: Phase::New };
+            let job = Job {
+                peer,
+                request_id,
+                request,
+                has_asked_apply: false,
+                is_damaged: None,
+                roots: Vec::new(),
+                phase: Phase::New,
+            };
             self.jobs.insert(self.last_job_id, job);
         }
     }

@@ -58,7 +58,7 @@ impl Harness {
     }
 
     fn load(&mut self, root: Arc<Root>) -> (Vec<StorageOut>, Vec<StateRequest>) {
-        self.order.0.send(StorageIn::Load { base: base(root.index.0), root, is_local: true });
+        self.order.0.send(StorageIn::Load { base: base(root.index.0), root, kind: LoadKind::Local });
         assert!(matches!(self.settle().1[..], [StateRequest::Pause(_)]));
         self.apply.0.send(StateEvent::Paused { has_state: true });
         self.settle()

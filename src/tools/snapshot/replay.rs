@@ -9,9 +9,10 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::ports::{BlockingDisk, File};
-use quorate_base::{Block, BlockMut, Index};
+use quorate_base::{Block, BlockMut, ClusterId, Index};
 use quorate_journal::message::Base;
-use quorate_journal::{Batch, ExpectedOwner, Params, RecoveryPlan, examine, snapshot};
+use quorate_journal::{Batch, ExpectedOwner, Params, RecoveryPlan, examine, flag, snapshot};
+use quorate_realms::loss::{CommandPosition, DropCommand};
 use quorate_realms::machine::ApplyResult;
 use quorate_realms::{ApplyContext, Effects, Machine};
 use quorate_runtime::{DataDir, FileDisk};
@@ -60,7 +61,7 @@ pub fn replay_all(data_dir: &Path, output: &Path) -> Result<()> {
 }
 
 pub fn run(args: &Args) -> Result<()> {
-    let temp_path = temp_path_for(&args.to)?;
+    temp_path_for(&args.to)?;
     let initial_state = args.file.as_ref().map(|file| {
         let (_, verified_snapshot, machine) = standalone::load(file)?;
         let base = snapshot::decode_seal(&verified_snapshot.seal)
@@ -77,16 +78,7 @@ pub fn run(args: &Args) -> Result<()> {
     let (cluster, (base, mut machine)) = (recovery.superblock.cluster, initial_state.map_or_else(load_from_dir, Ok)?);
     let end_position = replay(&mut disk, &recovery, &mut machine, base, args.until).with_context(log_dir_context)?;
 
-    let chunks = SnapshotChunks(machine.freeze(end_position.base.index));
-    let write_snapshot = || {
-        let mut standalone = StandaloneFile::create_empty(&temp_path, end_position.base.index)?;
-        snapshot::write(&mut standalone, cluster, File::Snapshot(end_position.base.index), chunks, end_position.base)?;
-        standalone.sync()?;
-        anyhow::Ok(publish(&temp_path, &args.to)?)
-    };
-    write_snapshot()
-        .inspect_err(|_| drop(std::fs::remove_file(&temp_path)))
-        .with_context(|| format!("cannot write {}", args.to.display()))?;
+    write_snapshot(&mut machine, cluster, end_position.base, &args.to)?;
     println!(
         "{}: cluster {cluster}, up to batch {} of epoch {}{}, {} batches after {}",
         args.to.display(),
@@ -97,6 +89,19 @@ pub fn run(args: &Args) -> Result<()> {
         args.file.as_ref().map_or(format!("batch {}", base.index), |file| file.display().to_string())
     );
     Ok(())
+}
+
+pub(super) fn write_snapshot(machine: &mut Machine, cluster: ClusterId, base: Base, path: &Path) -> Result<()> {
+    let (temp_path, chunks) = (temp_path_for(path)?, SnapshotChunks(machine.freeze(base.index)));
+    let write = || {
+        let mut standalone = StandaloneFile::create_empty(&temp_path, base.index)?;
+        snapshot::write(&mut standalone, cluster, File::Snapshot(base.index), chunks, base)?;
+        standalone.sync()?;
+        anyhow::Ok(publish(&temp_path, path)?)
+    };
+    write()
+        .inspect_err(|_| drop(std::fs::remove_file(&temp_path)))
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Loads the newest intact checkpoint or snapshot in the data directory that is not later than `until`.
@@ -173,7 +178,7 @@ fn replay(
         }
         _ => {}
     }
-    let mut effects = Effects::default();
+    let drops = read_drops(disk, recovery);
     for index in (base.index.0 + 1..=log.last_index().0).map(Index) {
         if matches!(until, Some(ReplayTarget::Batch(last)) if index > last) {
             break;
@@ -188,13 +193,20 @@ fn replay(
                 "batch {index} follows another history than the snapshot's: use a log of the cluster that took the snapshot"
             );
         }
-        apply(machine, &batch, &mut effects)?;
+        apply(machine, &batch, &drops)?;
         position = ReplayPosition { base: Base::from_header(header), wall_ms: Some(header.wall_ms) };
     }
     Ok(position)
 }
 
-fn read_batch(disk: &mut impl BlockingDisk, recovery: &RecoveryPlan, index: Index) -> Result<Batch> {
+/// Returns the log's drops of lost keys, which may take effect before their own batches.
+pub(super) fn read_drops(disk: &mut impl BlockingDisk, recovery: &RecoveryPlan) -> Vec<DropCommand> {
+    let headers = recovery.log.slots().filter_map(|slot| slot.header).filter(|header| header.flags & flag::DROP != 0);
+    let batches = headers.filter_map(|header| read_batch(disk, recovery, header.index).ok());
+    batches.filter_map(|batch| DropCommand::decode(&Command::decode(&mut batch.body())?)).collect()
+}
+
+pub(super) fn read_batch(disk: &mut impl BlockingDisk, recovery: &RecoveryPlan, index: Index) -> Result<Batch> {
     let damage_error = || {
         anyhow!("batch {index} is damaged: take another member's log, or end before it, by --until {}", index.prev())
     };
@@ -207,11 +219,16 @@ fn read_batch(disk: &mut impl BlockingDisk, recovery: &RecoveryPlan, index: Inde
 }
 
 /// Applies a batch exactly as a node does. All inputs, including the time, come from the batch.
-fn apply(machine: &mut Machine, batch: &Batch, effects: &mut Effects) -> Result<()> {
+pub(super) fn apply(machine: &mut Machine, batch: &Batch, drops: &[DropCommand]) -> Result<()> {
     let header = batch.header();
     let ctx =
         ApplyContext { index: header.index, wall_ms: header.wall_ms, ticks: header.ticks, ..ApplyContext::default() };
-    for command in Command::decode_all(batch.body()) {
+    let (mut rest, effects) = (batch.body(), &mut Effects::default());
+    loop {
+        let position = CommandPosition { index: header.index, offset: (batch.body().len() - rest.len()) as u64 };
+        let Some(command) = Command::decode(&mut rest) else { break };
+        let due_drops = drops.iter().filter(|drop| drop.position == position);
+        machine.drop_ranges(&Vec::from_iter(due_drops.flat_map(|drop| drop.ranges.clone())))?;
         while machine.apply(&ctx, &command, false, effects)? == ApplyResult::Pending {}
     }
     machine.end_batch();

@@ -191,7 +191,13 @@ impl Session {
                 self.read_state(cx, request, Consistency::Local);
             }
             (Action::Read(handler), Some(state)) => {
-                let result = handler(&request, &context, state, &mut reply);
+                let result = crate::long_response::run_step(
+                    state,
+                    &mut reply,
+                    false,
+                    context.caller.is_some(),
+                    |state, reply| handler(&request, &context, state, reply),
+                );
                 reply.report_filtered(&request, &context);
                 cx.spend(std::mem::take(&mut reply.work));
                 if let Ok(Progress::Continue) = result {
@@ -328,6 +334,9 @@ impl Session {
         if is_last && long_response.encoding.is_none() {
             let LongResponse { request, reply, .. } = *long_response;
             return self.finish(edge, cx, request, reply, result);
+        }
+        if result.is_err() {
+            return cx.close("the rest of the response cannot be read");
         }
         let LongResponse { request, reply, encoding, .. } = &mut *long_response;
         if reply.has_started() {

@@ -7,6 +7,7 @@
 use quorate_base::Nanos;
 use quorate_door::Cx;
 use quorate_door::watch::UNSENT_BYTES_MAX;
+use quorate_realms::loss::Unreadable;
 use quorate_wire::etcd::{RangeResponse, RangeStreamResponse};
 use quorate_wire::json;
 use quorate_wire::protobuf::put_message;
@@ -56,6 +57,9 @@ impl Session {
             call.phase = Phase::RangeScan(scan);
             return self.park(cx, stream);
         }
+        if let Some(error) = scan.view.as_ref().and_then(|view| view.error()) {
+            return self.reject_unreadable(cx, stream, error);
+        }
         let is_finished = match scan.pass {
             _ if scan.is_sorting => {
                 scan.sort_part();
@@ -73,12 +77,20 @@ impl Session {
     }
 
     fn resume_history(&mut self, cx: &mut Cx<'_>, stream: u32, scan: Box<HistoryScan>) {
-        if !self.can_continue_scan(cx, stream) {
+        if let Some(error) = scan.view.error() {
+            self.reject_unreadable(cx, stream, error);
+        } else if !self.can_continue_scan(cx, stream) {
             self.set_phase(stream, Phase::HistoryScan(scan));
             self.park(cx, stream);
         } else if let Some(scan) = self.step_history(cx, stream, *scan) {
             self.schedule_scan(stream, Phase::HistoryScan(scan.into()));
         }
+    }
+
+    fn reject_unreadable(&mut self, cx: &mut Cx<'_>, stream: u32, error: &Unreadable) {
+        let code = if *error == Unreadable::Repairing { code::UNAVAILABLE } else { code::DATA_LOSS };
+        let error = error.clone().for_client(cx.cluster_view().live.auth_revision.read() > 0);
+        self.reject(cx, stream, &rpc_error(code, error.to_string()));
     }
 
     /// Runs one step of the `Measure` pass, which computes the length of the response. Returns true when the call has ended.

@@ -148,6 +148,16 @@ fn only_the_right_password_and_its_token_reach_the_log() {
     ann.grpc.token = call_with_password(&mut world, &mut ann, "Authenticate", b"right").unwrap();
     assert_eq!(ann.call(&mut world, PUT, &pair(b"a", b"")).1, 0);
     assert_eq!(world.logged_commands.len(), 3, "the login, the lookup and the put");
+
+    // Two users take turns on one connection. Only their first writes need a precheck.
+    for round in 0..2 {
+        world.quorum_reads = 0;
+        for token in [ann.grpc.token.clone(), Vec::new()] {
+            root.grpc.token = token;
+            assert_eq!(root.call(&mut world, PUT, &pair(b"a", b"")).1, 0);
+        }
+        assert_eq!(world.quorum_reads > 0, round == 0);
+    }
 }
 
 /// Checks that a range on a key that begins with the byte `READ_VIEW` is not mistaken for a request to open a read view.

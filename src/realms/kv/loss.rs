@@ -1,0 +1,94 @@
+//! Handles lost keys. See `crate::loss`.
+
+use std::ops::Bound;
+
+use quorate_state::{Command, Table};
+
+use super::Kv;
+use super::ops::{self, ArchivedOp, ArchivedStep, GuardedPut, Write};
+use super::store::{KEYS, LEASE_KEYS, META, split_record, table_key};
+use crate::loss::{KeyRange, Loss, LostRange, REVISION_JUMP};
+
+pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
+    let has_key = |key: &[u8]| loss.range.keys.contains(key);
+    let has_range = |key: &[u8], end: &[u8]| match end {
+        [] => has_key(key),
+        [0] => loss.neighbourhood.overlaps(key, &[]),
+        _ => loss.neighbourhood.overlaps(key, end) || loss.neighbourhood.contains(end) || has_key(key),
+    };
+    let blocks_step = |step: &ArchivedStep| match step {
+        ArchivedStep::Put(put) => has_key(&put.key),
+        ArchivedStep::Delete(delete) => has_range(&delete.key, &delete.end),
+        ArchivedStep::Range(range) => has_range(&range.key, &range.end),
+        ArchivedStep::Node(_) => false,
+    };
+    let blocks_op = |op: &ArchivedOp| match op {
+        ArchivedOp::Put(put) => has_key(&put.key),
+        ArchivedOp::Delete(delete) => has_range(&delete.key, &delete.end),
+        ArchivedOp::Revoke { lease } => loss.owners.contains(&lease.to_native()),
+        ArchivedOp::Grant(_) | ArchivedOp::Compact { .. } => false,
+        ArchivedOp::Txn(txn) => txn.nodes.iter().any(|node| {
+            node.compares.iter().any(|compare| has_range(&compare.key, &compare.end))
+                || node.then.iter().chain(node.otherwise.iter()).any(blocks_step)
+        }),
+    };
+    match command.envelope.kind {
+        ops::WRITE => Write::open(command.payload).is_some_and(|write| write.ops.iter().any(blocks_op)),
+        ops::UPDATE => GuardedPut::parse(command.payload).is_some_and(|update| has_key(update.put.key)),
+        ops::EXPIRE => command.payload.first_chunk().is_some_and(|id| loss.owners.contains(&u64::from_le_bytes(*id))),
+        _ => false,
+    }
+}
+
+impl Kv {
+    /// The keys in a range that are attached to a lease, each with its lease.
+    pub(crate) fn attachments_in(&self, keys: &KeyRange) -> impl Iterator<Item = (u64, Vec<u8>)> {
+        let mut attachment = Vec::new();
+        self.store.tables[LEASE_KEYS].ascend(Bound::Unbounded).filter_map(move |(stored_key, _)| {
+            stored_key.copy_to(&mut attachment);
+            let (lease, key) = attachment.split_first_chunk()?;
+            keys.contains(key).then(|| (u64::from_be_bytes(*lease), key.to_vec()))
+        })
+    }
+
+    pub(super) fn recount(&mut self, dropped_ranges: &[LostRange]) {
+        for (lease, key) in Vec::from_iter(dropped_ranges.iter().flat_map(|range| self.attachments_in(&range.keys))) {
+            self.attach(&key, lease, 0);
+        }
+        let store = &mut self.store;
+        store.live_bytes = 0;
+        store.deleted_keys = Table::new();
+        store.tables[KEYS].for_each_record(|key, record| match split_record(record).1.is_live() {
+            true => store.live_bytes += (key.len() + record.len()) as u64,
+            false => _ = store.deleted_keys.put(table_key(key), &[]),
+        });
+        store.live_keys = store.tables[KEYS].len() - store.deleted_keys.len();
+    }
+
+    /// Compacts the whole history, which has no events for the dropped keys. During a move, the revisions must remain etcd's.
+    pub(crate) fn end_drop(&mut self) {
+        if self.move_state.is_primary() && !self.move_state.is_reverse_replicating() {
+            self.store.revision += REVISION_JUMP;
+            self.compact(self.store.revision).expect("the revision is new");
+        }
+    }
+
+    /// Changes the stored counters (see `flush`), so that `rebuild` accepts an empty history.
+    pub(crate) fn mark_history_freed(&mut self) {
+        let mut counters = self.store.tables[META].get(b"m").unwrap_or_default().to_vec();
+        if let [revision, compact_revision, .., first_unfreed_change, history_end] = counters.as_chunks_mut::<8>().0 {
+            *compact_revision = *revision;
+            *first_unfreed_change = *history_end;
+            self.store.tables[META].put(b"m", &counters);
+        }
+    }
+
+    /// Removes the records of deleted keys. No compaction would find them after the history was lost.
+    pub fn remove_tombstones(&mut self) {
+        let keys = &mut self.store.tables[KEYS];
+        std::mem::take(&mut self.store.deleted_keys).for_each_record(|key, _| {
+            keys.remove(key);
+            keys.trim_read_cache();
+        });
+    }
+}

@@ -1,0 +1,125 @@
+//! Handles lost znodes. See `crate::loss`.
+
+use std::collections::BTreeMap;
+
+use quorate_state::Command;
+
+use super::jute::Write;
+use super::node::{Node, NodeMeta};
+use super::ops::{self, MultiOps, code, kind, op};
+use super::prefetch::first_path;
+use super::store::table::{ACLS, NODES};
+use super::store::{Store, with_key};
+use super::{Tree, config, paths};
+use crate::loss::{KeyRange, Loss};
+
+/// The number of digits that a sequential znode has at the end of its name.
+const SEQUENCE_DIGITS: usize = 10;
+
+fn has_node_or_parent(keys: &KeyRange, path: &[u8]) -> bool {
+    path.starts_with(b"/") && [path, paths::split(path).0].iter().any(|path| with_key(path, |key| keys.contains(key)))
+}
+
+pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
+    let keys = &loss.range.keys;
+    let blocks_op = |opcode: i32, path: &[u8]| match opcode {
+        _ if !path.starts_with(b"/") => false,
+        _ if has_node_or_parent(keys, path) => true,
+        op::DELETE | op::SET_DATA | op::SET_ACL | op::CHECK => false,
+        op::REMOVE_RECURSIVE => {
+            paths::descendant_prefixes(path).iter().any(|prefix| loss.neighbourhood.overlaps_prefix(prefix))
+        }
+        _ => with_key(path, |key| keys.overlaps_prefix(key)), // The server may append a number to the name.
+    };
+    let (payload, record) = (command.payload, Tree::command_record(command.payload).unwrap_or_default());
+    match command.envelope.kind {
+        kind::CLOSE_SESSION => loss.owners.contains(&command.envelope.session),
+        kind::EXPIRE_SESSION => payload.first_chunk().is_some_and(|id| loss.owners.contains(&u64::from_be_bytes(*id))),
+        kind::REAP => has_node_or_parent(keys, payload),
+        kind::CONFIG => has_node_or_parent(keys, config::PATH),
+        kind if super::INTERNAL_KINDS.contains(&kind) => false,
+        kind if i32::from(kind) == op::MULTI => MultiOps::new(record)
+            .map_while(Result::ok)
+            .any(|part| blocks_op(part.opcode(), part.path().unwrap_or_default())),
+        kind => first_path(record).is_some_and(|path| blocks_op(ops::opcode_of(kind), path)),
+    }
+}
+
+impl Tree {
+    /// The sessions that have an ephemeral znode, or its parent, in this range.
+    pub(crate) fn sessions_in(&self, keys: &KeyRange) -> Vec<u64> {
+        self.ephemerals()
+            .filter_map(|(id, mut paths)| paths.any(|path| has_node_or_parent(keys, path)).then_some(id))
+            .collect()
+    }
+
+    pub(crate) fn write_loss_error(&self, out: &mut Vec<u8>) {
+        out.put_i64(self.zxid as i64);
+        out.put_i32(code::DATA_INCONSISTENCY);
+    }
+
+    /// Recreates the built-in znodes and the missing parents without data, and corrects all counts of children and of ACLs.
+    pub(super) fn restore_invariants(&mut self) {
+        let builtin_nodes = Store::with_builtin_nodes();
+        builtin_nodes.tables[NODES].for_each_record(|key, record| {
+            if !self.store.tables[NODES].contains(key) {
+                self.store.write(&paths::key_to_new_path(key), &Node::new(record).meta(), Some(b""));
+            }
+        });
+        let (mut parents, mut acl_counts) = (BTreeMap::new(), BTreeMap::<u32, u64>::new());
+        self.store.tables[NODES].for_each_record(|key, record| {
+            let (path, node) = (paths::key_to_new_path(key), Node::new(record));
+            *acl_counts.entry(node.acl()).or_default() += 1;
+            if !paths::is_root(&path) {
+                add_child(&mut parents, &path, node.acl());
+                if node.children() > 0 {
+                    parents.entry(path).or_default();
+                }
+            }
+        });
+        // A path sorts after its parent's, so the count of each znode is complete at its turn.
+        while let Some((path, derived)) = parents.pop_last() {
+            self.store.begin_turn();
+            match self.store.node(&path).map(Node::meta) {
+                Some(meta) if meta.children == derived.children && meta.children_created > 0 => {}
+                Some(meta) => {
+                    let children_created = match meta.children_created {
+                        0 if meta.children < derived.children => derived.children_created,
+                        count => count,
+                    };
+                    // A newer zxid fires the child watches of clients that reconnect.
+                    let pzxid = if meta.children == derived.children { meta.pzxid } else { self.zxid + 1 };
+                    self.store
+                        .put_meta(&path, &NodeMeta { children: derived.children, children_created, pzxid, ..meta });
+                }
+                None => {
+                    let zxid = self.zxid + 1;
+                    self.store.write(&path, &NodeMeta { czxid: zxid, mzxid: zxid, pzxid: zxid, ..derived }, Some(b""));
+                    *acl_counts.entry(derived.acl).or_default() += 1;
+                    add_child(&mut parents, &path, derived.acl);
+                }
+            }
+        }
+        let acls = &mut self.store.tables[ACLS];
+        acls.view().for_each_record(|key, record| {
+            let key = key.try_into().expect("an ACL id has four bytes");
+            match acl_counts.get(&u32::from_be_bytes(key)) {
+                Some(count) => acls.put(&key, &[&count.to_le_bytes(), &record[8..]].concat()),
+                None => acls.remove(&key),
+            };
+        });
+        self.store.rebuild().expect("the remaining records are well formed");
+        self.is_config_stale = true;
+    }
+}
+
+/// Updates the metadata that the parent of `path` gets if it was lost. It takes the ACL of a child, and prefers a restricted one.
+/// Its next sequential name follows those of its children.
+fn add_child(parents: &mut BTreeMap<Vec<u8>, NodeMeta>, path: &[u8], acl: u32) {
+    let digits = path.last_chunk::<SEQUENCE_DIGITS>().and_then(|digits| str::from_utf8(digits).ok());
+    let next_sequence = digits.and_then(|digits| digits.parse::<u32>().ok()).map_or(0, |number| u64::from(number) + 1);
+    let parent = parents.entry(paths::split(path).0.to_vec()).or_default();
+    parent.children += 1;
+    parent.children_created = parent.children_created.max(next_sequence).max(parent.children.into());
+    parent.acl = parent.acl.max(acl);
+}

@@ -1,0 +1,133 @@
+//! Lists the key ranges of which no member has an intact copy, and drops them once all members agree that they are lost.
+
+use std::time::Duration;
+
+use quorate_base::{Index, NodeId, checksum};
+use quorate_pipeline::message::{AdminRequest, Status};
+use quorate_realms::loss::{self, CommandPosition, LostRange, OnDamage};
+use serde_json::{Value, json};
+
+use super::Backend;
+use super::http::{self, Reply};
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Reads the state. Waits for the repair of a damaged page, and fails if it is lost.
+pub fn catch<R>(read: impl FnOnce() -> R) -> Result<R, Reply> {
+    loss::catch(OnDamage::Wait, read).map_err(|error| Reply::error(500, error.to_string()))
+}
+
+/// What a node tells the other members.
+pub fn report_json(status: &Status) -> Value {
+    let mut ranges = Vec::new();
+    status.loss_report.losses.iter().for_each(|loss| loss.range.encode(&mut ranges));
+    let blocked_command = status.loss_report.blocked_command.map(|command| [command.index.0, command.offset]);
+    json!({ "ranges": hex::encode(ranges), "blocked_command": blocked_command })
+}
+
+struct MemberReport {
+    ranges: Vec<LostRange>,
+    blocked_command: Option<CommandPosition>,
+}
+
+impl MemberReport {
+    fn parse(report: &Value) -> Option<MemberReport> {
+        let bytes = hex::decode(report["ranges"].as_str()?).ok()?;
+        let (mut rest, command) = (&bytes[..], &report["blocked_command"]);
+        Some(MemberReport {
+            ranges: std::iter::from_fn(|| LostRange::decode(&mut rest)).collect(),
+            blocked_command: command[0]
+                .as_u64()
+                .zip(command[1].as_u64())
+                .map(|(index, offset)| CommandPosition { index: Index(index), offset }),
+        })
+    }
+}
+
+/// The report of each member, or `None` if it has not responded.
+struct Reports(Vec<(NodeId, Option<MemberReport>)>);
+
+impl Reports {
+    fn ranges(&self) -> Vec<LostRange> {
+        let mut ranges =
+            Vec::from_iter(self.0.iter().flat_map(|(_, report)| report).flat_map(|report| report.ranges.clone()));
+        ranges.sort();
+        ranges.dedup();
+        ranges
+    }
+
+    /// Identifies the ranges, so that a drop affects only those that the operator has seen.
+    fn id(&self) -> String {
+        let mut bytes = Vec::new();
+        self.ranges().iter().for_each(|range| range.encode(&mut bytes));
+        format!("{:016x}", checksum::hash64(&bytes))
+    }
+
+    /// The command at which the most advanced member waits. No member has applied it.
+    fn blocked_command(&self) -> Option<CommandPosition> {
+        let commands: Option<Vec<_>> = self.0.iter().map(|(_, report)| report.as_ref()?.blocked_command).collect();
+        commands?.into_iter().max()
+    }
+
+    /// Why the ranges must not be dropped now.
+    fn objection(&self) -> Option<String> {
+        let ranges = self.ranges();
+        self.0.iter().find_map(|(id, report)| {
+            let Some(report) = report else {
+                return Some(format!(
+                    "node {id} does not respond, and may have an intact copy; start it, or remove it"
+                ));
+            };
+            let is_confirmed = |range: &LostRange| {
+                report
+                    .ranges
+                    .iter()
+                    .any(|other| other.table == range.table && other.keys.overlaps(&range.keys.start, &range.keys.end))
+            };
+            (!ranges.iter().all(is_confirmed))
+                .then(|| format!("node {id} has not confirmed the loss; try again in a minute, and see its log"))
+        })
+    }
+}
+
+impl Backend {
+    async fn loss_reports(&self) -> Result<Reports, Reply> {
+        let status = self.node_client.status().await?;
+        let members = status.other_members();
+        let responses = self.peer_client.query_all(&members, "lost", QUERY_TIMEOUT).await;
+        let responses =
+            members.iter().map(|member| member.id).zip(responses).chain([(status.node, Ok(report_json(&status)))]);
+        Ok(Reports(
+            responses.map(|(id, response)| (id, response.ok().as_ref().and_then(MemberReport::parse))).collect(),
+        ))
+    }
+
+    pub async fn list_lost(&self) -> Result<Reply, Reply> {
+        let reports = self.loss_reports().await?;
+        let range_json = |range: &LostRange| {
+            let [start, end] = [&range.keys.start, &range.keys.end].map(hex::encode);
+            json!({ "text": range.to_string(), "records": range.record_count, "start_hex": start, "end_hex": end })
+        };
+        let list = json!({
+            "id": reports.id(),
+            "ranges": Vec::from_iter(reports.ranges().iter().map(range_json)),
+            "blocked_batch": reports.blocked_command().map(|command| command.index.0),
+            "objection": reports.objection(),
+        });
+        Ok(Reply::json(200, list))
+    }
+
+    /// Leader only.
+    pub async fn drop_lost(&self, id: &str) -> Result<Reply, Reply> {
+        let reports = self.loss_reports().await?;
+        if let Some(objection) = reports.objection() {
+            return Err(Reply::error(409, objection));
+        }
+        if id != reports.id() || reports.ranges().is_empty() {
+            return Err(Reply::error(409, "the lost ranges have changed; list them again"));
+        }
+        Ok(http::command_reply(
+            self.node_client.call(AdminRequest::Drop(reports.ranges(), reports.blocked_command())).await,
+        ))
+    }
+}

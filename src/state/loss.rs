@@ -1,0 +1,141 @@
+//! Describes leaves of which no intact copy exists, and lets queries survive unreadable pages.
+//!
+//! Lookups and iterators return no errors, because a command has no correct way to continue without its records. By default, an
+//! unreadable page therefore restarts the node. A query can fail instead, so it runs within [`catch`].
+
+use std::cell::RefCell;
+
+use crate::location::PartId;
+use crate::table::{KEY_MAX, OnDamage};
+use crate::varint;
+
+/// The keys from `start` up to, but not including, `end`. An empty `end` means no upper bound.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct KeyRange {
+    pub start: Vec<u8>,
+    pub end: Vec<u8>,
+}
+
+impl KeyRange {
+    pub fn contains(&self, key: &[u8]) -> bool {
+        key >= &self.start[..] && (self.end.is_empty() || key < &self.end[..])
+    }
+
+    pub fn overlaps(&self, start: &[u8], end: &[u8]) -> bool {
+        (end.is_empty() || end > &self.start[..]) && (self.end.is_empty() || start < &self.end[..])
+    }
+
+    pub fn overlaps_prefix(&self, prefix: &[u8]) -> bool {
+        self.contains(prefix) || self.start.starts_with(prefix)
+    }
+}
+
+/// A leaf that no member can read.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LostRange {
+    pub table: PartId,
+    pub keys: KeyRange,
+    pub first_key: Vec<u8>,
+    /// The leaf's checksum, which identifies it on all members.
+    pub checksum: u64,
+    pub record_count: u64,
+}
+
+impl LostRange {
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.table);
+        out.extend_from_slice(&self.checksum.to_le_bytes());
+        varint::encode(self.record_count, out);
+        for key in [&self.keys.start, &self.keys.end, &self.first_key] {
+            varint::encode(key.len() as u64, out);
+            out.extend_from_slice(key);
+        }
+    }
+
+    pub fn decode(input: &mut &[u8]) -> Option<LostRange> {
+        let table = varint::take_array(input)?;
+        let checksum = u64::from_le_bytes(varint::take_array(input)?);
+        let record_count = varint::decode(input)?;
+        let mut take_key = || {
+            let len = varint::decode(input).filter(|len| *len <= KEY_MAX as u64)?;
+            varint::take_bytes(input, len).map(<[u8]>::to_vec)
+        };
+        Some(LostRange {
+            table,
+            keys: KeyRange { start: take_key()?, end: take_key()? },
+            first_key: take_key()?,
+            checksum,
+            record_count,
+        })
+    }
+}
+
+impl std::fmt::Display for LostRange {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        const SHOWN_BYTES_MAX: usize = 256;
+        let is_tree = self.table[0] == crate::RealmId::Tree as u8;
+        let quote = |key: &[u8]| {
+            // A znode's key has a zero byte in place of the last slash.
+            let bytes = key.iter().take(SHOWN_BYTES_MAX).map(|&byte| if is_tree && byte == 0 { b'/' } else { byte });
+            format!(
+                "\"{}\"{}",
+                Vec::from_iter(bytes).escape_ascii(),
+                if key.len() > SHOWN_BYTES_MAX { "..." } else { "" }
+            )
+        };
+        let name = match crate::RealmId::from_byte(self.table[0]) {
+            Some(crate::RealmId::Tree) => "znodes",
+            Some(crate::RealmId::Catalog) => "Consul keys",
+            _ => "keys",
+        };
+        let end = if self.keys.end.is_empty() { "the end".into() } else { quote(&self.keys.end) };
+        write!(f, "the {name} in [{}, {end})", quote(&self.keys.start))
+    }
+}
+
+/// Why a query cannot read a page.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unreadable {
+    #[error("a damaged page is being repaired; try again")]
+    Repairing,
+    /// The range is `None` for old versions, and until the apply stage has learned of the loss.
+    #[error(
+        "{} are lost, because no member has an intact copy; see `quorate lost`",
+        .0.as_ref().map_or("some records".into(), ToString::to_string)
+    )]
+    Lost(Option<Box<LostRange>>),
+}
+
+impl Unreadable {
+    /// Omits the range if `has_access_control` is set, because it names keys that the client may have no permission to see.
+    pub fn for_client(self, has_access_control: bool) -> Unreadable {
+        match self {
+            Unreadable::Lost(_) if has_access_control => Unreadable::Lost(None),
+            other => other,
+        }
+    }
+}
+
+thread_local! {
+    /// The argument of the innermost `catch`, and its first error.
+    static SCOPE: RefCell<Option<(OnDamage, Option<Unreadable>)>> = const { RefCell::new(None) };
+}
+
+/// Runs a query. An unreadable page appears empty to it, so after an error the caller must discard all that it has produced.
+/// `query` must not change the state. An enclosing call returns the error too.
+pub fn catch<R>(on_damage: OnDamage, query: impl FnOnce() -> R) -> Result<R, Unreadable> {
+    let outer_scope = SCOPE.replace(Some((on_damage, None)));
+    let result = query();
+    let Some((_, Some(error))) = SCOPE.replace(outer_scope) else { return Ok(result) };
+    raise(error.clone());
+    Err(error)
+}
+
+/// The argument of the enclosing `catch`, if there is one.
+pub(crate) fn scope() -> Option<OnDamage> {
+    SCOPE.with_borrow(|scope| Some(scope.as_ref()?.0))
+}
+
+pub(crate) fn raise(error: Unreadable) {
+    SCOPE.with_borrow_mut(|scope| _ = scope.as_mut().map(|(_, first_error)| first_error.get_or_insert(error)));
+}
