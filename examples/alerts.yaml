@@ -83,6 +83,13 @@ groups:
           summary: "The disk of {{ $labels.instance }} has lost or corrupted data"
           runbook: docs/alarms.md#quoratediskdamaged
 
+      - alert: QuorateKeysLost
+        expr: quorate_checkpoint_lost_ranges > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has lost keys of which no member has a copy"
+          runbook: docs/alarms.md#quoratekeyslost
+
       - alert: QuorateConnectionsNearlyFull
         expr: quorate_loop_connections > 0.9 * quorate_loop_connections_max
         for: 1m

@@ -82,6 +82,8 @@ pub enum Error {
     // Verification and reverse replication.
     #[error("the compaction revisions differ for the moment")]
     CompactionsDiffer,
+    #[error("a page of the history cannot be read; replication resumes after its repair")]
+    UnreadableHistory,
     #[error("etcd had revision {0} already")]
     AlreadyReplayed(u64),
     /// etcd has changes that did not come from this cluster, or it can never accept the next revision. This error ends reverse

@@ -159,6 +159,9 @@ impl ReverseReplicator<'_> {
                 }
                 revisions.last_mut().into_iter().for_each(|revision| revision.add(change));
             });
+            if view.error().is_some() {
+                return Err(Error::UnreadableHistory);
+            }
             // Hold back the last revision, because the next slice of the walk may add changes to it.
             let complete_count = revisions.len().saturating_sub(usize::from(!is_done));
             let leases = revisions[..complete_count].iter().flat_map(RevisionChanges::leases);

@@ -154,7 +154,7 @@ impl Realm for Catalog {
 
     fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
         let mut prefetcher = self.state.table(TableId::Keys).prefetcher(prefetch);
-        paging::key_ops(command).filter(|_| !self.execution.is_running).for_each(|(_, key)| prefetcher.add_key(key));
+        paging::named_keys(command).filter(|_| !self.execution.is_running).for_each(|key| prefetcher.add_key(key));
         false
     }
 

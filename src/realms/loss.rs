@@ -19,8 +19,10 @@ pub struct Loss {
     pub range: LostRange,
     /// The range and the adjacent leaves. A scan that ends in one of those may request the lost leaf.
     pub(crate) neighbourhood: KeyRange,
-    /// The leases or ZooKeeper sessions whose end would need the range.
+    /// The leases or sessions whose end would need the range.
     pub(crate) owners: Vec<u64>,
+    /// Whether a compaction, or the expiry of Consul's keys, may need the range.
+    pub(crate) blocks_cleanup: bool,
 }
 
 impl Loss {

@@ -22,9 +22,11 @@ const LOCK_FILE: &str = "lock";
 const TEMP_SUFFIX: &str = ".new";
 const PROBE_FILE: &str = "probe";
 
-/// The name of the *spare*: a removed checkpoint root file that is kept, so that the next root file can overwrite it. The spare
-/// reserves disk space. Even if other programs fill the file system, the node can then complete a checkpoint and release its log.
+/// The name of the *spare*: a removed checkpoint root file that is kept, so that the next root file can overwrite it. It
+/// reserves disk space for that root, in case other programs fill the file system.
 const SPARE_FILE: &str = "spare";
+/// An empty file with reserved space, which becomes the first page file.
+const SPARE_PAGES_FILE: &str = "spare-pages";
 
 /// A removed file is truncated in steps of this size, with a pause after each. On a file system that trims freed blocks (ext4 with
 /// `discard`), freeing a gigabyte at once delays every log write on the disk by 20 to 60 ms.
@@ -177,6 +179,12 @@ impl DataDir {
             {
                 fs::remove_file(self.spare_path())?;
             }
+            if matches!(file, ports::File::Pages(_))
+                && len == 0
+                && fs::rename(self.path.join(SPARE_PAGES_FILE), self.path_of(file)).is_ok()
+            {
+                return self.sync();
+            }
             // Remove the partial file on failure, because a snapshot may need its space.
             self.write_zeroed(file, len, fill).inspect_err(|_| drop(fs::remove_file(self.temp_path(file))))
         };
@@ -266,6 +274,13 @@ impl DataDir {
         let spare = open_with_retry(&private_options(), &self.spare_path())?;
         reserve_space(&spare, 0);
         self.sync()
+    }
+
+    /// Reserves space after the end of the page files, so that a checkpoint of that size succeeds on a full file system.
+    pub fn reserve_pages(&self, bytes: u64) -> io::Result<()> {
+        let page_files = (0..).map(|number| self.path_of(ports::File::Pages(number))).take_while(|path| path.exists());
+        let file = private_options().open(page_files.last().unwrap_or_else(|| self.path.join(SPARE_PAGES_FILE)))?;
+        Ok(rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, file.metadata()?.len(), bytes)?)
     }
 
     fn temp_path(&self, file: ports::File) -> PathBuf {

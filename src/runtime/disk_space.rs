@@ -12,12 +12,16 @@ use quorate_base::ports::BlockingDisk;
 use quorate_journal::{DiskSpace, LimitTooSmall, Params, superblock};
 use quorate_storage::volume::VolumeStats;
 
+use crate::DataDir;
 use crate::config::Config;
 use crate::start_error::StartError;
 
 /// The lower and upper bound of the space that a node leaves free for other programs and for the file system itself. Within these
 /// bounds, that reserve is 1/32 of the file system's size.
 const RESERVE_BYTES: std::ops::RangeInclusive<u64> = 4 << 20..=1 << 30;
+
+/// After each checkpoint, the node reserves space for the next one: a 32nd of its limit, up to this size.
+const CHECKPOINT_RESERVE_MAX: u64 = 16 << 20;
 
 /// The time between two measurements of the disk space.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
@@ -73,11 +77,15 @@ pub fn for_existing_directory(config: &Config, disk: &mut impl BlockingDisk) -> 
 }
 
 /// Starts a thread that periodically updates the disk limit, the disk usage and the state size limits in `volume`.
-pub fn watch(config: &Config, params: Params, volume: Arc<VolumeStats>) -> io::Result<()> {
-    let (dir, configured_limit) = (config.data_dir.clone(), config.disk_limit);
-    let refresh = move || {
+pub fn watch(config: &Config, dir: Arc<DataDir>, params: Params, volume: Arc<VolumeStats>) -> io::Result<()> {
+    let (configured_limit, mut reserved_at) = (config.disk_limit, None);
+    let mut refresh = move || {
         // On failure, keep the previous measurement.
-        let Ok((limit, used_bytes)) = measure(&dir, configured_limit) else { return };
+        let Ok((limit, used_bytes)) = measure(dir.path(), configured_limit) else { return };
+        let checkpoint_count = Some(volume.checkpoints.completed.read());
+        if reserved_at != checkpoint_count && dir.reserve_pages((limit / 32).min(CHECKPOINT_RESERVE_MAX)).is_ok() {
+            reserved_at = checkpoint_count;
+        }
         volume.disk_limit.set(limit);
         volume.used_bytes.set(used_bytes);
         volume.state_limit.set(DiskSpace::state_limit_for(limit, &params));

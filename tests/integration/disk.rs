@@ -71,6 +71,9 @@ fn full_disks_reject_only_new_data() {
     let leader_status = cluster.node(cluster.leader()).status();
     assert_eq!(leader_status["disk"]["rejects_writes"], true, "{leader_status}");
 
+    cluster.set_step("writing a checkpoint into the reserved space");
+    crate::checkpoints::make_checkpoint(&cluster.node(cluster.leader()), &cluster.node(1));
+
     cluster.set_step("starting on full disks");
     cluster.kill(&[1, 2, 3]);
     cluster.restart_and_wait(&[1, 2, 3]);

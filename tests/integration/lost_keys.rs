@@ -112,7 +112,7 @@ fn the_expiry_of_a_lost_key_waits_for_the_drop() {
     write_values(&mut server.client(), 10, VALUE_BYTES);
     let lease = server.client().grant(Grant { ttl_s: 8, ..Grant::default() }).unwrap().0;
     let put = |n| Op::Put(Put { key: key(n), value: value(n, VALUE_BYTES), lease, ..Put::default() });
-    server.client().((10..20).map(put).collect()).unwrap();
+    server.client().batch(&Vec::from_iter((10..20).map(put))).unwrap();
     save_state(&server);
     restart_with_damage(&mut server, &[15]);
     std::thread::sleep(Duration::from_secs(9));
@@ -162,7 +162,7 @@ fn a_command_that_has_begun_starts_again_after_the_drop() {
         let dir = temp_dir();
         let mut server = start_server(&dir);
         let small_puts = (0..3000).map(|n| testkit::put_op([&key(5)[..], &key(n)].concat(), "v"));
-        Vec::from_iter(small_puts).chunks(100).for_each(|puts| _ = server.client().(puts.into()).unwrap());
+        Vec::from_iter(small_puts).chunks(100).for_each(|puts| _ = server.client().batch(puts).unwrap());
         write_values(&mut server.client(), 20, VALUE_BYTES);
         (30..40).for_each(|n| _ = call_consul(&server, &format!("PUT /v1/kv/a/{n}"), &value(n, VALUE_BYTES)));
         save_state(&server);

@@ -48,6 +48,7 @@ fn a_removed_member_cannot_remove_others() {
         serde_json::from_slice(&response.expect("the node responds")).unwrap()
     };
     cluster.set_step("removing node 3");
+    leader.client().put(b"key", b"").unwrap(); // A new leader must commit before it changes the members.
     let removed_dir = cluster.node(3).data;
     assert_eq!(query_as(&removed_dir, "node")["status"]["node"], 1, "it is a member still");
     let response = cluster.node(1).admin("DELETE /member/3").unwrap();

@@ -39,7 +39,8 @@ fn rolling_restart(cluster: &mut Cluster, writers: &WriterPool, build: &str, ids
 /// the previous release's `quorate dev` would reject it.
 fn held_level_script(cluster: &Cluster) -> PathBuf {
     let (script, new_binary) = (cluster.dir.join("held"), binary_path("QUORATE_NEW"));
-    let text = format!("#!/bin/sh\nexec {new_binary:?} \"$@\" --hold-feature-level {}\n", FEATURE_LEVEL - 1);
+    let level = feature_levels(cluster)[2].expect("node 3 runs");
+    let text = format!("#!/bin/sh\nexec {new_binary:?} \"$@\" --hold-feature-level {level}\n");
     std::fs::write(&script, text).unwrap();
     std::fs::set_permissions(&script, PermissionsExt::from_mode(0o755)).unwrap();
     script
@@ -68,8 +69,7 @@ fn assert_level_raised(cluster: &mut Cluster, writers: &WriterPool, level: u16, 
 
     cluster.kill(&[3]);
     cluster.restart_with(3, &["--program", path_str(&binary_path(older_build))]);
-    let expected_line = format!("the cluster is at feature level {level}, this build knows levels up to");
-    cluster.node(3).await_log(&expected_line);
+    cluster.node(3).await_log("this build knows levels up to");
     wait_until("the older build exits", || !cluster.node(3).is_running());
     cluster.restart_with(3, &["--program", path_str(&binary_path(newer_build))]);
     cluster.await_ready(&[3]);

@@ -5,6 +5,7 @@
 
 use quorate_base::Nanos;
 use quorate_realms::loss::{CommandPosition, DropCommand};
+use quorate_state::Command;
 use quorate_state::checkpoint::IndexedLeaf;
 
 use super::Apply;
@@ -14,6 +15,8 @@ use crate::message::{ApplyError, ApplyOut, LossReport};
 const REPORT_INTERVAL: Nanos = Nanos(100_000_000);
 /// The pause after a drop has met another unreadable leaf.
 const DROP_RETRY_INTERVAL: Nanos = Nanos(1_000_000_000);
+/// Lets the response to the operator leave before a drop restarts the node.
+const RESTART_DELAY: Nanos = Nanos(500_000_000);
 
 #[derive(Default)]
 pub(super) struct Losses {
@@ -26,11 +29,19 @@ pub(super) struct Losses {
     /// The committed drops that have not taken effect.
     pub drops: Vec<DropCommand>,
     next_drop_at: Nanos,
+    restart_at: Option<Nanos>,
     /// Whether the last call of `may_apply_next` has returned false.
     pub is_holding: bool,
 }
 
 impl Losses {
+    /// How many of these commands the order stage will delay. They must not keep other timers from firing.
+    pub fn blocked_count(&self, commands: &[u8]) -> usize {
+        Command::decode_all(commands)
+            .filter(|command| self.report.losses.iter().any(|loss| loss.blocks(command)))
+            .count()
+    }
+
     #[inline]
     pub fn affects_commands(&self) -> bool {
         !self.drops.is_empty() || self.interrupted_command.is_some()
@@ -98,7 +109,8 @@ impl Apply {
         }
         if self.cursor.is_in_progress {
             // Members pause a command at different records, so all must begin it again.
-            return Err(self.restart(Some(position)));
+            let restart_at = *self.losses.restart_at.get_or_insert(self.now.plus(RESTART_DELAY));
+            return if self.now < restart_at { Ok(false) } else { Err(self.restart(Some(position))) };
         }
         if let Err(error) = self.machine.drop_ranges(&ranges) {
             tracing::warn!("the lost keys cannot be dropped yet: {error}");

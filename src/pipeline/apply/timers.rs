@@ -54,7 +54,7 @@ impl Apply {
         // An unreadable znode does no harm here, because each of these commands checks its condition again.
         _ = loss::catch(OnDamage::Retry, || count = machine.poll_due_commands(self.ticks, limit, &mut commands));
         if count > 0 {
-            self.pending_timer_commands += count;
+            self.pending_timer_commands += count - self.losses.blocked_count(&commands);
             self.notify_order(ApplyOut::TimerCommands { count: count as u32, commands });
         }
         self.tick_at

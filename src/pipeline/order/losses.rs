@@ -1,5 +1,7 @@
 //! Keeps commands that need lost keys out of the log, because they would make all later commands wait.
 
+use std::collections::BTreeSet;
+
 use quorate_base::{Epoch, Nanos};
 use quorate_journal::{BatchBuilder, flag};
 use quorate_realms::loss::{CommandPosition, DropCommand, LostRange};
@@ -14,7 +16,7 @@ use crate::message::{AdminResponse, LossReport};
 pub(super) struct Losses {
     pub report: LossReport,
     /// The commands of timers that wait for a repair or a drop, each with the epoch in which it is valid.
-    delayed_commands: Vec<(Epoch, Vec<u8>)>,
+    delayed_commands: BTreeSet<(Epoch, Vec<u8>)>,
 }
 
 impl Order {
@@ -37,12 +39,11 @@ impl Order {
         if report.losses.is_empty() {
             return self.queue.push_internal(now, count, commands);
         }
-        delayed_commands.retain(|(epoch, _)| *epoch == self.replica.promised());
         for command in Command::decode_all(&commands) {
             let mut bytes = Vec::new();
             command.envelope.write(command.payload, &mut bytes);
             match report.losses.iter().any(|loss| loss.blocks(&command)) {
-                true => delayed_commands.push((self.replica.promised(), bytes)),
+                true => _ = delayed_commands.insert((self.replica.promised(), bytes)),
                 false => self.queue.push_internal(now, 1, bytes),
             }
         }

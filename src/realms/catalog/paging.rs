@@ -2,27 +2,38 @@
 
 use quorate_state::Command;
 
+use super::execution::session_timer_id;
 use super::fields::FieldReader;
 use super::ops::{self, Op, Verb};
 use super::records::Id;
 use super::tables::TableId;
 use super::topics::Topic;
-use super::{Catalog, State};
-use crate::loss::{self, Loss, LostRange, OnDamage, REVISION_JUMP, Unreadable};
+use super::{Catalog, State, dual_index};
+use crate::loss::{self, KeyRange, Loss, LostRange, OnDamage, REVISION_JUMP, Unreadable};
 
-/// The keys and prefixes that a command names.
-pub(super) fn key_ops<'a>(command: &Command<'a>) -> impl Iterator<Item = (Verb, &'a [u8])> {
+fn operations<'a>(command: &Command<'a>) -> impl Iterator<Item = Op<'a>> {
     let mut fields = FieldReader(command.payload);
     let is_write = command.envelope.kind == ops::WRITE && ops::take_header(&mut fields).is_some();
-    let ops = std::iter::from_fn(move || is_write.then(|| Op::take(&mut fields))?);
-    ops.filter_map(|op| if let Op::Key(verb, key, _) = op { Some((verb, key)) } else { None })
+    std::iter::from_fn(move || is_write.then(|| Op::take(&mut fields))?)
+}
+
+/// The keys and prefixes that a command names.
+pub(super) fn named_keys<'a>(command: &Command<'a>) -> impl Iterator<Item = &'a [u8]> {
+    operations(command).filter_map(|op| if let Op::Key(_, key, _) = op { Some(key) } else { None })
 }
 
 pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
-    key_ops(command).any(|(verb, key)| match verb {
-        Verb::GetTree | Verb::DeleteTree => loss.neighbourhood.overlaps_prefix(key),
-        _ => loss.range.keys.contains(key),
-    })
+    let is_owner = |id: &Id| loss.owners.contains(&session_timer_id(id));
+    match command.envelope.kind {
+        ops::EXPIRE => command.payload.first_chunk().is_some_and(is_owner),
+        ops::EXPIRE_KEYS => loss.blocks_cleanup,
+        _ => operations(command).any(|op| match op {
+            Op::Key(Verb::GetTree | Verb::DeleteTree, prefix, _) => loss.neighbourhood.overlaps_prefix(prefix),
+            Op::Key(_, key, _) => loss.range.keys.contains(key),
+            Op::DestroySession(id) => is_owner(&id),
+            _ => false,
+        }),
+    }
 }
 
 impl State {
@@ -44,6 +55,21 @@ impl Catalog {
     /// Whether an unfinished command may return to an earlier version of the tables.
     pub(crate) fn may_roll_back(&self) -> bool {
         self.execution.is_running
+    }
+
+    /// The timer ids of the sessions that lock a key in this range.
+    pub(crate) fn sessions_in(&self, keys: &KeyRange) -> Vec<u64> {
+        let mut ids = Vec::new();
+        self.state.table(TableId::SessionLocks).for_each_record(|lock, _| {
+            ids.extend(
+                lock.split_first_chunk().filter(|(_, key)| keys.contains(key)).map(|(id, _)| session_timer_id(id)),
+            );
+        });
+        ids
+    }
+
+    pub(crate) fn has_ttl_in(&self, keys: &KeyRange) -> bool {
+        dual_index::entries_after(self.state.table(TableId::KeyTtls), 0).any(|(_, key)| keys.contains(&key))
     }
 
     pub(super) fn remove_locks(&mut self, ranges: &[LostRange]) {

@@ -26,7 +26,8 @@ pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
         ArchivedOp::Put(put) => has_key(&put.key),
         ArchivedOp::Delete(delete) => has_range(&delete.key, &delete.end),
         ArchivedOp::Revoke { lease } => loss.owners.contains(&lease.to_native()),
-        ArchivedOp::Grant(_) | ArchivedOp::Compact { .. } => false,
+        ArchivedOp::Grant(_) => false,
+        ArchivedOp::Compact { .. } => loss.blocks_cleanup,
         ArchivedOp::Txn(txn) => txn.nodes.iter().any(|node| {
             node.compares.iter().any(|compare| has_range(&compare.key, &compare.end))
                 || node.then.iter().chain(node.otherwise.iter()).any(blocks_step)
@@ -41,6 +42,10 @@ pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
 }
 
 impl Kv {
+    pub(crate) fn has_tombstone_in(&self, keys: &KeyRange) -> bool {
+        self.store.deleted_keys.first_from(&keys.start).is_some_and(|(key, _)| keys.contains(&key.to_vec()))
+    }
+
     /// The keys in a range that are attached to a lease, each with its lease.
     pub(crate) fn attachments_in(&self, keys: &KeyRange) -> impl Iterator<Item = (u64, Vec<u8>)> {
         let mut attachment = Vec::new();

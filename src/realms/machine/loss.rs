@@ -21,16 +21,19 @@ impl Machine {
 
     /// Completes a result of `lost_range`. Finding its owners is slow, so they are taken from `earlier_losses` if possible.
     pub fn describe_loss(&self, range: LostRange, earlier_losses: &[Loss]) -> Loss {
-        let owners = match (earlier_losses.iter().find(|loss| loss.range == range), RealmId::from_byte(range.table[0]))
-        {
-            (Some(loss), _) => loss.owners.clone(),
-            (_, Some(RealmId::Kv)) => self.kv.attachments_in(&range.keys).map(|(lease, _)| lease).collect(),
-            (_, Some(RealmId::Tree)) => self.tree.sessions_in(&range.keys),
-            _ => Vec::new(),
+        let (earlier_loss, keys) = (earlier_losses.iter().find(|loss| loss.range == range), &range.keys);
+        let (owners, blocks_cleanup) = match (earlier_loss, RealmId::from_byte(range.table[0])) {
+            (Some(loss), _) => (loss.owners.clone(), loss.blocks_cleanup),
+            (_, Some(RealmId::Kv)) => {
+                (self.kv.attachments_in(keys).map(|(lease, _)| lease).collect(), self.kv.has_tombstone_in(keys))
+            }
+            (_, Some(RealmId::Tree)) => (self.tree.sessions_in(keys), false),
+            (_, Some(RealmId::Catalog)) => (self.catalog.sessions_in(keys), self.catalog.has_ttl_in(keys)),
+            _ => (Vec::new(), false),
         };
         let neighbourhood =
             self.evictable_table(range.table).expect("the leaf is evicted").with_neighbours(&range.keys);
-        Loss { range, neighbourhood, owners }
+        Loss { range, neighbourhood, owners, blocks_cleanup }
     }
 
     /// Whether `drop_ranges` has yet to remove this range.

@@ -109,7 +109,10 @@ impl Machine {
 impl StateParts for Machine {
     fn tables(&self) -> Vec<(PartId, Option<SummaryFn>)> {
         let tables = self.realms().into_iter().flat_map(|(id, realm)| {
-            (0..realm.tables().len()).map(move |index| ([id as u8, index as u8], realm.summary_fn(index)))
+            // An older release may open this checkpoint, and cannot handle Consul keys that stay on disk.
+            let may_evict = id != quorate_state::RealmId::Catalog || self.core.level() >= super::STORAGE_LEVEL;
+            (0..realm.tables().len())
+                .map(move |index| ([id as u8, index as u8], realm.summary_fn(index).filter(|_| may_evict)))
         });
         tables.collect()
     }

@@ -9,7 +9,7 @@ use super::node::{Node, NodeMeta};
 use super::ops::{self, MultiOps, code, kind, op};
 use super::prefetch::first_path;
 use super::store::table::{ACLS, NODES};
-use super::store::{Store, with_key};
+use super::store::{OPEN_ACL, READ_ONLY_ACL, Store, with_key};
 use super::{Tree, config, paths};
 use crate::loss::{KeyRange, Loss};
 
@@ -60,10 +60,13 @@ impl Tree {
 
     /// Recreates the built-in znodes and the missing parents without data, and corrects all counts of children and of ACLs.
     pub(super) fn restore_invariants(&mut self) {
+        // The lost ACLs are unknown, so no client may gain the permission to change anything.
+        let acl = if self.store.tables[ACLS].is_empty() { OPEN_ACL } else { READ_ONLY_ACL };
         let builtin_nodes = Store::with_builtin_nodes();
         builtin_nodes.tables[NODES].for_each_record(|key, record| {
             if !self.store.tables[NODES].contains(key) {
-                self.store.write(&paths::key_to_new_path(key), &Node::new(record).meta(), Some(b""));
+                let meta = Node::new(record).meta();
+                self.store.write(&paths::key_to_new_path(key), &NodeMeta { acl: acl.max(meta.acl), ..meta }, Some(b""));
             }
         });
         let (mut parents, mut acl_counts) = (BTreeMap::new(), BTreeMap::<u32, u64>::new());
@@ -71,7 +74,7 @@ impl Tree {
             let (path, node) = (paths::key_to_new_path(key), Node::new(record));
             *acl_counts.entry(node.acl()).or_default() += 1;
             if !paths::is_root(&path) {
-                add_child(&mut parents, &path, node.acl());
+                add_child(&mut parents, &path);
                 if node.children() > 0 {
                     parents.entry(path).or_default();
                 }
@@ -94,9 +97,12 @@ impl Tree {
                 }
                 None => {
                     let zxid = self.zxid + 1;
-                    self.store.write(&path, &NodeMeta { czxid: zxid, mzxid: zxid, pzxid: zxid, ..derived }, Some(b""));
-                    *acl_counts.entry(derived.acl).or_default() += 1;
-                    add_child(&mut parents, &path, derived.acl);
+                    self.store.write(
+                        &path,
+                        &NodeMeta { acl, czxid: zxid, mzxid: zxid, pzxid: zxid, ..derived },
+                        Some(b""),
+                    );
+                    add_child(&mut parents, &path);
                 }
             }
         }
@@ -113,13 +119,11 @@ impl Tree {
     }
 }
 
-/// Updates the metadata that the parent of `path` gets if it was lost. It takes the ACL of a child, and prefers a restricted one.
-/// Its next sequential name follows those of its children.
-fn add_child(parents: &mut BTreeMap<Vec<u8>, NodeMeta>, path: &[u8], acl: u32) {
+/// Updates the metadata that the parent of `path` gets if it was lost. Its next sequential name follows those of its children.
+fn add_child(parents: &mut BTreeMap<Vec<u8>, NodeMeta>, path: &[u8]) {
     let digits = path.last_chunk::<SEQUENCE_DIGITS>().and_then(|digits| str::from_utf8(digits).ok());
     let next_sequence = digits.and_then(|digits| digits.parse::<u32>().ok()).map_or(0, |number| u64::from(number) + 1);
     let parent = parents.entry(paths::split(path).0.to_vec()).or_default();
     parent.children += 1;
     parent.children_created = parent.children_created.max(next_sequence).max(parent.children.into());
-    parent.acl = parent.acl.max(acl);
 }

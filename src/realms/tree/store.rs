@@ -15,7 +15,7 @@ use crate::{BYTES_PER_VISIT, QueryCursor};
 
 /// The id of the built-in open ACL, which nearly every znode uses. The built-in ACLs have no entry in the ACL table.
 pub const OPEN_ACL: u32 = 0;
-const READ_ONLY_ACL: u32 = 1;
+pub const READ_ONLY_ACL: u32 = 1;
 const FIRST_CUSTOM_ACL: u32 = 2;
 
 /// The maximum length of a path in bytes. It equals the maximum length of a table key.

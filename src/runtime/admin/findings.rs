@@ -166,7 +166,7 @@ impl Findings {
         if checkpoint_stat("memory_used_bytes") > checkpoint_stat("memory_budget_bytes") {
             self.warn(
                 format!("Node {id} takes more memory than its budget."),
-                "Compact the history, or raise --memory: leases, sessions and Consul's services cannot stay on disk.",
+                "Compact the history, or raise --memory: leases, sessions and services cannot stay on disk.",
             );
         }
         if let count @ 1.. = checkpoint_stat("lost_ranges") {

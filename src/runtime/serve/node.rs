@@ -78,7 +78,7 @@ impl<'a> Node<'a> {
         check_directory_key(core.order.replica(), dir_key.as_deref());
         configure_peers(&mut core.peers, config, &security)?;
         core.order.volume().checkpoints.memory_budget_bytes.set(memory_budget);
-        disk_space::watch(config, params, core.order.volume()).map_err(StartError::Thread)?;
+        disk_space::watch(config, dir.clone(), params, core.order.volume()).map_err(StartError::Thread)?;
 
         let mover = match &config.move_config {
             Some(move_config) => Some(PreparedMover::new(move_config, edge_count, new_waker()?)?),

@@ -37,7 +37,9 @@ impl Harness {
             (0..self.disk.in_flight.len()).for_each(|_| self.storage.on_disk(self.disk.complete(0)));
         }
         let requests = std::iter::from_fn(|| self.apply.1.try_recv());
-        let requests = requests.filter(|request| !matches!(request, StateRequest::DirtyLimit(_))).collect();
+        let requests = requests
+            .filter(|request| !matches!(request, StateRequest::DirtyLimit(_) | StateRequest::Lost(_)))
+            .collect();
         (std::iter::from_fn(|| self.order.1.try_recv()).collect(), requests)
     }
 

@@ -43,6 +43,7 @@ tests:
       - { series: 'quorate_stage_seconds_sum{job="well",instance="slow",stage="disk"}', values: '0+60x120' }
       - { series: 'quorate_stage_seconds_count{job="well",instance="slow",stage="disk"}', values: '0+1000x120' }
       - { series: 'quorate_repaired_batches_total{job="well",instance="damaged"}', values: '0x60 1x60' }
+      - { series: 'quorate_checkpoint_lost_ranges{job="well",instance="damaged"}', values: '0x60 1x60' }
       - { series: 'quorate_loop_connections{job="well",instance="crowded",loop="core"}', values: '950x120' }
       - { series: 'quorate_loop_connections_max{job="well",instance="crowded",loop="core"}', values: '1000x120' }
       - { series: 'quorate_certificate_expiry_seconds{job="well",instance="late",kind="certificate",file="b.pem"}', values: '88200x120' }
@@ -119,6 +120,13 @@ tests:
             exp_annotations:
               summary: "The disk of damaged has lost or corrupted data"
               runbook: docs/alarms.md#quoratediskdamaged
+      - eval_time: 30m
+        alertname: QuorateKeysLost
+        exp_alerts:
+          - exp_labels: { job: well, instance: damaged, severity: critical }
+            exp_annotations:
+              summary: "damaged has lost keys of which no member has a copy"
+              runbook: docs/alarms.md#quoratekeyslost
       - eval_time: 30m
         alertname: QuorateConnectionsNearlyFull
         exp_alerts:

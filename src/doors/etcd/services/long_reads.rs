@@ -57,9 +57,6 @@ impl Session {
             call.phase = Phase::RangeScan(scan);
             return self.park(cx, stream);
         }
-        if let Some(error) = scan.view.as_ref().and_then(|view| view.error()) {
-            return self.reject_unreadable(cx, stream, error);
-        }
         let is_finished = match scan.pass {
             _ if scan.is_sorting => {
                 scan.sort_part();
@@ -71,6 +68,9 @@ impl Session {
             Pass::Write => self.write_part(cx, stream, &mut scan),
             Pass::Stream => self.stream_part(cx, stream, &mut scan),
         };
+        if let Some(error) = scan.view.as_ref().and_then(|view| view.error()) {
+            return self.reject_unreadable(cx, stream, error);
+        }
         if !is_finished {
             self.schedule_scan(stream, Phase::RangeScan(scan));
         }
