@@ -117,6 +117,9 @@ fn members_drop_a_lost_leaf_at_the_same_position() {
         world.defragment(NodeId(1));
         while common_checkpoint(&world) < Some(last_index) && world.clients.acked_count < 1_000 && world.step() {}
         let Some(index) = common_checkpoint(&world).filter(|index| *index >= last_index) else { continue };
+        if !on_all(&world, |process| durable_base(process).0 > 0) {
+            continue; // A member would rebuild the leaf from its log.
+        }
         damage_all(&mut world, index, |_, leaf| leaf.first_key() == b"k\x02");
         (1..=3).for_each(|node| world.start_after(NodeId(node), Nanos(0)));
         run_until(&mut world, "all members run", |world| on_all(world, |_| true));
