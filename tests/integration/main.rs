@@ -27,6 +27,7 @@ mod placement;
 mod stalled_watchers;
 mod startup;
 mod storage;
+mod storage_figures;
 mod tidy;
 mod tls;
 mod upgrade;

@@ -56,7 +56,7 @@ pub fn recycle_log(node: &Node) {
     wait_until("the log is recycled", || node.status()["base"].as_u64() > last_index);
 }
 
-fn directory_mb(node: &Node) -> u64 {
+pub fn directory_mb(node: &Node) -> u64 {
     let files = fs::read_dir(&node.data).unwrap().filter_map(|file| file.ok()?.metadata().ok());
     files.map(|file| file.blocks() * 512).sum::<u64>() / 1_000_000
 }

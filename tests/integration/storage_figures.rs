@@ -1,0 +1,130 @@
+//! Measures the promises of storage at full size. Each test prints its figures as a line of JSON.
+//!
+//! ```text
+//! QUORATE_PROGRAM=target/release/quorate cargo test --test integration -- --ignored --nocapture storage_figures
+//! ```
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::time::{Duration, Instant};
+
+use quorate_base::Rng;
+use quorate_client::Client;
+use quorate_realms::kv::ops::{Delete, HistoryQuery};
+use serde_json::json;
+use testkit::{Cluster, Node, Server, env_or, poll_until, put_op, quorate, temp_dir, wait_for_ok};
+
+use crate::checkpoints::checkpoint_counter;
+use crate::storage::{directory_mb, recycle_log, value};
+
+/// A value of this size has a leaf of its own.
+const LEAF_VALUE_BYTES: usize = 4096;
+
+fn write_batches(client: &mut Client, key_count: u32, bytes: usize) {
+    for keys in Vec::from_iter(0..key_count).chunks(100) {
+        client.batch(&Vec::from_iter(keys.iter().map(|key| put_op(key.to_be_bytes(), value(*key, bytes))))).unwrap();
+    }
+}
+
+/// Damages up to ten random values in the page files, and returns their keys. Each key has one member that is always spared.
+fn damage_random_values(node: &Node, rng: &mut Rng) -> Vec<u32> {
+    let entries = fs::read_dir(&node.data).unwrap().flatten();
+    let page_files = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("pages-"));
+    let files =
+        Vec::from_iter(page_files.map(|entry| File::options().read(true).write(true).open(entry.path()).unwrap()));
+    let try_damage = |_| {
+        let (file, mut bytes) = (&files[rng.below(files.len() as u64) as usize], [0; 32]);
+        let offset = rng.below(file.metadata().unwrap().len().max(1));
+        file.read_exact_at(&mut bytes, offset).ok()?;
+        let key: u32 = str::from_utf8(&bytes).ok()?.split_once("<value ")?.1.get(..8)?.parse().ok()?;
+        (u64::from(key % 3 + 1) != u64::from(node.id)).then(|| {
+            file.write_all_at(&[bytes[0] ^ 1 << rng.below(8)], offset).and_then(|()| file.sync_data()).unwrap();
+            key
+        })
+    };
+    (0..20_000).filter_map(try_damage).take(10).collect()
+}
+
+/// `STATE_MB`, `ROUNDS` and `SEED` change the run. In every second round, the members are stopped during the damage.
+#[test]
+#[ignore = "manual: needs an optimised server"]
+fn members_recover_from_rounds_of_random_damage() {
+    let (state_mb, rounds, mut rng) = (env_or("STATE_MB", 1), env_or("ROUNDS", 100), Rng::new(env_or("SEED", 1)));
+    let (cluster, key_count) = (Cluster::start_with(quorate(&[]), &["--memory", "256M"]), state_mb as u32 * 250);
+    write_batches(&mut cluster.node(1).client(), key_count, LEAF_VALUE_BYTES);
+    cluster.nodes().iter().for_each(recycle_log);
+    let check = |node: &Node, keys: &[u32]| {
+        let mut client = node.client();
+        for key in keys {
+            let record = wait_for_ok("the key is readable", || client.get(&key.to_be_bytes()));
+            assert!(record.unwrap().value == value(*key, LEAF_VALUE_BYTES), "key {key}");
+        }
+    };
+    let (mut damaged_count, mut repaired_count, mut received_bytes) = (0, 0, 0);
+    for round in 0..rounds {
+        let (is_stopped, nodes) = (round % 2 == 0, cluster.nodes());
+        if is_stopped {
+            cluster.kill(&[1, 2, 3]);
+        }
+        let keys = Vec::from_iter(nodes.iter().flat_map(|node| damage_random_values(node, &mut rng)));
+        damaged_count += keys.len();
+        if is_stopped {
+            cluster.restart_and_wait(&[1, 2, 3]);
+        }
+        cluster.node(1).client().put(b"round", &round.to_be_bytes()).unwrap();
+        for node in cluster.nodes() {
+            check(&node, &keys);
+            // The counters begin at zero after each restart.
+            if !is_stopped {
+                repaired_count += checkpoint_counter(&node, "repaired_leaves");
+                received_bytes += checkpoint_counter(&node, "received_bytes");
+            }
+        }
+    }
+    cluster.nodes().iter().for_each(|node| check(node, &Vec::from_iter((0..key_count).step_by(state_mb as usize))));
+    cluster.assert_equal_states();
+    let figures = json!({
+        "state_mb": state_mb, "rounds": rounds, "flipped_bits": damaged_count,
+        "repaired_leaves": repaired_count, "checkpoint_bytes_received": received_bytes,
+    });
+    println!("{figures}");
+    assert!(repaired_count > 0 && received_bytes == 0);
+}
+
+#[test]
+#[ignore = "manual: needs an optimised server"]
+fn deleting_a_million_evicted_values_keeps_the_budget() {
+    let dir = temp_dir();
+    let mut server = Server::new(&dir.join("node"));
+    server.set("memory", "256M").start();
+    let mut client = server.client();
+    write_batches(&mut client, 1_200_000, 1024);
+    for first in (0..1_200_000u32).step_by(10_000) {
+        let [key, end] = [first, first + 10_000].map(|key| key.to_be_bytes().to_vec());
+        client.delete_range(Delete { key, end, ..Delete::default() }).unwrap();
+    }
+    let revision = client.put(b"other", b"").unwrap();
+    client.compact(revision).unwrap();
+    let start = Instant::now();
+    poll_until(Duration::from_secs(60), || (directory_mb(&server) <= 300).then_some(()));
+    let (peak_mib, size_mb) = (server.memory_kib("VmHWM") >> 10, directory_mb(&server));
+    println!(
+        "{}",
+        json!({ "budget_mib": 256, "peak_mib": peak_mib, "directory_mb": size_mb, "after_s": start.elapsed().as_secs() })
+    );
+    assert!(peak_mib <= 294 && size_mb <= 300);
+}
+
+#[test]
+#[ignore = "manual: needs an optimised server"]
+fn watches_keep_the_budget() {
+    let dir = temp_dir();
+    let mut server = Server::new(&dir.join("node"));
+    server.set("memory", "160M").start();
+    let mut clients = Vec::from_iter((0..100).map(|_| server.client()));
+    let query = |n: usize| HistoryQuery { key: format!("{n:040}").into(), ..HistoryQuery::default() };
+    let accepted_count = (0..400_000).filter(|n| clients[n / 4000].watch(query(*n)).is_ok()).count();
+    let peak_mib = server.memory_kib("VmHWM") >> 10;
+    println!("{}", json!({ "budget_mib": 160, "peak_mib": peak_mib, "accepted_watches": accepted_count }));
+    assert!(peak_mib <= 184);
+}
