@@ -8,7 +8,7 @@ use futures_lite::future::or;
 use quorate_base::Nanos;
 use quorate_door::exchange::RelayResult;
 use quorate_realms::kv::move_state::{ForwardedRequest, Phase, QUERY};
-use quorate_realms::kv::ops::{self, ArchivedQuery, GuardedPut, Op, Query, Write};
+use quorate_realms::kv::ops::{self, ArchivedQuery, GuardedPut, Op, PlainPut, Query, Write};
 use quorate_realms::reply::Status;
 use quorate_wire::etcd::{LeaseId, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, header_revision, rpc};
 use quorate_wire::protobuf::Message;
@@ -123,6 +123,7 @@ impl Relay<'_> {
     async fn write(&self) -> Result<RelayResult, RelayResult> {
         let (shared, payload) = (self.shared, self.request.payload);
         let op = match self.request.kind {
+            ops::PUT => PlainPut::parse(payload).map(PlainPut::to_op),
             ops::UPDATE => GuardedPut::parse(payload).map(GuardedPut::to_op),
             _ => Write::decode(payload).and_then(|mut write| write.ops.pop()),
         };

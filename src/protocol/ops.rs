@@ -60,6 +60,8 @@ pub const MAINTAIN: u8 = 7;
 /// The command for a common kind of transaction: one put that depends on one comparison. Payload: a `GuardedPut`. The reply is
 /// the same as for `WRITE`.
 pub const UPDATE: u8 = 8;
+/// The command for one put without options, from feature level 5 on. Payload: a `PlainPut`. The reply is the same as for `WRITE`.
+pub const PUT: u8 = 10;
 
 /// The first byte of a query that requests a *read view*: a handle through which a door can read all keys at one revision,
 /// instead of an encoded reply. If a `Query::Range` follows, the user needs read permission for that range. Otherwise the user
@@ -336,7 +338,7 @@ impl Query {
 /// If the command can add data, returns the number of replies that it expects, so that a rejection for lack of space can contain
 /// one for each operation. Returns 0 if the command cannot add data, and so need not be rejected.
 pub fn no_space_reply_count(kind: u8, payload: &[u8]) -> u32 {
-    if kind == UPDATE {
+    if kind == UPDATE || kind == PUT {
         return 1;
     }
     let Some(write) = Write::open(payload).filter(|_| kind == WRITE) else { return 0 };

@@ -23,6 +23,7 @@ mod maintenance;
 pub mod model;
 pub mod move_state;
 mod permissions;
+mod plain_put;
 mod plan;
 mod precheck;
 mod prefetch;
@@ -41,6 +42,7 @@ pub mod ops {
     pub use super::auth::{AuthOp, AuthSnapshot, INTERNAL_USER, Permission};
     pub use super::guarded_put::GuardedPut;
     pub use super::maintenance::{Alarm, MaintenanceOp, Retention, StoragePolicy, alarm};
+    pub use super::plain_put::PlainPut;
 }
 
 use std::cell::Cell;
@@ -244,7 +246,7 @@ impl Kv {
 
 impl Realm for Kv {
     fn supports(&self, kind: u8) -> bool {
-        (ops::WRITE..=MOVE).contains(&kind)
+        (ops::WRITE..=ops::PUT).contains(&kind)
     }
 
     fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
@@ -257,6 +259,7 @@ impl Realm for Kv {
         let payload_u64 = command.payload.try_into().map(u64::from_le_bytes);
         let status = match (command.envelope.kind, payload_u64) {
             (ops::WRITE, _) => return self.apply_write(ctx, command, effects),
+            (ops::PUT, _) => return self.apply_plain_put(command, effects),
             (ops::UPDATE, _) => return self.update(command, effects),
             (ops::AUTH, _) => {
                 if self.apply_auth(command.envelope.principal, command.payload, ctx.ticks, effects) {
@@ -310,6 +313,7 @@ impl Realm for Kv {
     fn prefetch(&mut self, kind: u8, payloads: &[&[u8]]) {
         match kind {
             ops::WRITE => prefetch_keys(&mut self.store.tables[KEYS], payloads, fast_path::put_key),
+            ops::PUT => prefetch_keys(&mut self.store.tables[KEYS], payloads, ops::PlainPut::parse_key),
             ops::UPDATE => {
                 prefetch_keys(&mut self.store.tables[KEYS], payloads, |update| Some(GuardedPut::parse(update)?.put.key))
             }

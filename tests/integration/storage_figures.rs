@@ -37,7 +37,7 @@ fn damage_random_values(node: &Node, rng: &mut Rng) -> Vec<u32> {
         let offset = rng.below(file.metadata().unwrap().len().max(1));
         file.read_exact_at(&mut bytes, offset).ok()?;
         let key: u32 = str::from_utf8(&bytes).ok()?.split_once("<value ")?.1.get(..8)?.parse().ok()?;
-        (u64::from(key % 3 + 1) != u64::from(node.id)).then(|| {
+        (u64::from(key % 3 + 1) != node.id).then(|| {
             file.write_all_at(&[bytes[0] ^ 1 << rng.below(8)], offset).and_then(|()| file.sync_data()).unwrap();
             key
         })

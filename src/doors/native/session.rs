@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use quorate_base::Nanos;
 use quorate_door::watch::{self, Events, HistoryPage, UNSENT_BYTES_MAX, WatchRequest, WatchSet, Watcher};
 use quorate_door::{Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason, WriteHeader};
-use quorate_realms::kv::ops::{self, GuardedPut, Record};
+use quorate_realms::kv::ops::{self, GuardedPut, PlainPut, Record};
 use quorate_realms::reply::{self, Reply, Status};
 use quorate_state::RealmId;
 use rkyv::rancor::Failure;
@@ -177,10 +177,13 @@ impl Session {
             request: if session == 0 { 0 } else { request_id },
             ..WriteHeader::new(RealmId::Kv, kind)
         };
-        match GuardedPut::from_write(archived_write) {
-            Some(guarded_put) => cx.write(&header(ops::UPDATE), request_id, |payload| guarded_put.write(payload)),
-            None => cx.write(&header(ops::WRITE), request_id, |payload| payload.extend_from_slice(body)),
-        };
+        if let Some(put) = PlainPut::from_write(archived_write, cx.cluster_view().level) {
+            cx.write(&header(ops::PUT), request_id, |payload| put.write(payload));
+        } else if let Some(put) = GuardedPut::from_write(archived_write) {
+            cx.write(&header(ops::UPDATE), request_id, |payload| put.write(payload));
+        } else {
+            cx.write(&header(ops::WRITE), request_id, |payload| payload.extend_from_slice(body));
+        }
         Ok(())
     }
 

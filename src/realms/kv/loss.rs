@@ -35,6 +35,7 @@ pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
     };
     match command.envelope.kind {
         ops::WRITE => Write::open(command.payload).is_some_and(|write| write.ops.iter().any(blocks_op)),
+        ops::PUT => ops::PlainPut::parse_key(command.payload).is_some_and(has_key),
         ops::UPDATE => GuardedPut::parse(command.payload).is_some_and(|update| has_key(update.put.key)),
         ops::EXPIRE => command.payload.first_chunk().is_some_and(|id| loss.owners.contains(&u64::from_le_bytes(*id))),
         _ => false,

@@ -175,6 +175,10 @@ impl Kv {
         self.authorize_leases(permissions, leases, visits)
     }
 
+    pub(super) fn authorize_key_write(&self, user: u32, key: &[u8]) -> Result<(), Status> {
+        require(self.restrictions(user)?.is_none_or(|permissions| covers(&permissions.write, key, &[])))
+    }
+
     /// Like `authorize`, but for a guarded put. Its check of the mod revision also requires read permission.
     pub(super) fn authorize_guarded_put(
         &self,

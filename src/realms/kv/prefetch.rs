@@ -117,6 +117,12 @@ impl<'a> Prefetcher<'a> {
         }
     }
 
+    fn add_written_key(&mut self, user: u32, key: Option<&[u8]>) {
+        if let Some(key) = key.filter(|key| self.kv.authorize_key_write(user, key).is_ok()) {
+            self.add_key(key);
+        }
+    }
+
     fn add_op(&mut self, user: u32, op: &ArchivedOp, next_key: Option<&[u8]>) {
         // A denied operation reads nothing, so it must not make the log wait for the disk.
         if self.leaves.is_full() || self.kv.authorize(user, op, &mut LeaseChecks::default(), &mut 1).is_err() {
@@ -186,7 +192,8 @@ impl Kv {
         let (payload, user) = (command.payload, command.envelope.principal);
         match command.envelope.kind {
             ops::WRITE => Write::open(payload).into_iter().for_each(|write| prefetcher.add_write(user, &write.ops)),
-            ops::UPDATE => GuardedPut::parse(payload).into_iter().for_each(|update| prefetcher.add_key(update.put.key)),
+            ops::PUT => prefetcher.add_written_key(user, ops::PlainPut::parse_key(payload)),
+            ops::UPDATE => prefetcher.add_written_key(user, GuardedPut::parse(payload).map(|update| update.put.key)),
             ops::EXPIRE => {
                 if let Some(lease) = payload.first_chunk() {
                     prefetcher.add_lease_keys(u64::from_le_bytes(*lease), &[], DELETES_PER_TURN);

@@ -12,7 +12,7 @@ use quorate_base::{BootCount, Index, Nanos, NodeId, Origin};
 use quorate_journal::{Batch, flag};
 use quorate_realms::core;
 use quorate_realms::kv::model::{Model, ModelRecord, OpResult, decode};
-use quorate_realms::kv::ops::{self, GuardedPut, Op, Query, Range, Write};
+use quorate_realms::kv::ops::{self, GuardedPut, Op, PlainPut, Query, Range, Write};
 use quorate_realms::reply::{Reply, Status};
 use quorate_realms::{ApplyContext, tree};
 use quorate_state::{Command, RealmId};
@@ -165,7 +165,7 @@ impl ModelOracle {
 
     fn on_kv(&mut self, now: Nanos, command: &Command<'_>) -> Result<()> {
         match command.envelope.kind {
-            ops::WRITE | ops::UPDATE => self.on_write(now, command),
+            ops::WRITE | ops::PUT | ops::UPDATE => self.on_write(now, command),
             ops::EXPIRE => {
                 let (words, _) = command.payload.as_chunks::<8>();
                 let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
@@ -421,15 +421,16 @@ impl ModelOracle {
     }
 }
 
-/// Decodes a write from the log, and returns it with the hash of the bytes that its client sent. An `UPDATE` command, the compact
-/// form of a conditional put, is first converted back into the client's transaction.
-fn decode_write(command: &Command<'_>) -> Option<(u128, Write)> {
-    if command.envelope.kind == ops::UPDATE {
-        let write = Write { ops: vec![GuardedPut::parse(command.payload)?.to_op()] };
-        return Some((hash128(&write.encode()), write));
-    }
-    let write = rkyv::deserialize::<Write, Failure>(Write::open(command.payload)?).ok()?;
-    Some((hash128(command.payload), write))
+/// Decodes a write from the log, and returns it with the hash of the bytes that its client sent. A `PUT` or an `UPDATE` is first
+/// converted back into the client's operation.
+fn decode_write(&Command { envelope, payload }: &Command<'_>) -> Option<(u128, Write)> {
+    let op = match envelope.kind {
+        ops::PUT => PlainPut::parse(payload)?.to_op(),
+        ops::UPDATE => GuardedPut::parse(payload)?.to_op(),
+        _ => return Some((hash128(payload), rkyv::deserialize::<Write, Failure>(Write::open(payload)?).ok()?)),
+    };
+    let write = Write { ops: vec![op] };
+    Some((hash128(&write.encode()), write))
 }
 
 pub fn is_descending(range: &Range) -> bool {

@@ -44,10 +44,15 @@ impl Session {
         validate(method, message)?;
         match method {
             Method::Put => {
-                let PutRef { key, value, lease, flags } = write::parse_put(message)?;
+                let put @ PutRef { key, value, lease, flags } = write::parse_put(message)?;
                 check_size(message)?;
                 let header = kv_write(cx.user);
-                door.relays.write(cx, &header, token, |out| ops::write_put(out, key, value, lease, flags));
+                match ops::PlainPut::new(put, cx.cluster_view().level) {
+                    Some(put) => {
+                        door.relays.write(cx, &WriteHeader { kind: ops::PUT, ..header }, token, |out| put.write(out))
+                    }
+                    None => door.relays.write(cx, &header, token, |out| ops::write_put(out, key, value, lease, flags)),
+                }
             }
             Method::Range => {
                 let (key, end, mut options) = range::parse(message)?;

@@ -144,3 +144,26 @@ fn keep_alive_does_not_renew_with_auth_enabled() {
         );
     }
 }
+
+#[test]
+fn a_plain_put_equals_its_write() {
+    let new_kv = || kv_with_permissions([(b"k/".to_vec(), b"k0".to_vec())].into_iter(), &numbered_keys(1));
+    let (mut put_kv, mut write_kv, mut rng) = (new_kv(), new_kv(), Rng::new(1));
+    assert_eq!(query_history(&put_kv, 0), query_history(&write_kv, 0));
+    let (long_key, level) = ([b'k'; 65_535], crate::level::STORAGE_LEVEL);
+    for _ in 0..300 {
+        let (key, principal) = (*rng.pick(&[&b""[..], b"k/000000", b"k/a", b"other", &long_key]), rng.below(4) as u32);
+        let put = PutRef { key, value: &long_key[..rng.below(3) as usize], ..PutRef::default() };
+        let (put, mut payload) = (ops::PlainPut::new(put, level).unwrap(), Vec::new());
+        put.write(&mut payload);
+        let run = |kv: &mut Kv, kind, payload: &[u8]| {
+            let envelope = Envelope { kind, principal, ..Envelope::default() };
+            let (effects, _) = apply_all_turns(kv, at_level(level), Command { envelope, payload });
+            (effects.reply, effects.changes, effects.work)
+        };
+        assert_eq!(run(&mut put_kv, ops::PUT, &payload), run(&mut write_kv, WRITE, &put.to_op().encode()));
+    }
+    assert_eq!(digests(&mut put_kv), digests(&mut write_kv));
+    assert_eq!(apply_as(&mut put_kv, USER, ops::PUT, &[9, 0, 1]).0, Status::Malformed);
+    assert!(ops::PlainPut::new(PutRef::default(), level - 1).is_none());
+}
