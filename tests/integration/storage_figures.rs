@@ -103,14 +103,17 @@ fn deleting_a_million_evicted_values_keeps_the_budget() {
         let [key, end] = [first, first + 10_000].map(|key| key.to_be_bytes().to_vec());
         client.delete_range(Delete { key, end, ..Delete::default() }).unwrap();
     }
-    let revision = client.put(b"other", b"").unwrap();
+    // The history may exceed its limit now. The node then rejects new data until it has compacted enough.
+    let start = Instant::now();
+    let revision = wait_for_ok("a put succeeds", || client.put(b"other", b""));
+    let put_ms = start.elapsed().as_millis();
     client.compact(revision).unwrap();
     let start = Instant::now();
     poll_until(Duration::from_secs(60), || (directory_mb(&server) <= 300).then_some(()));
     let (peak_mib, size_mb) = (server.memory_kib("VmHWM") >> 10, directory_mb(&server));
     println!(
         "{}",
-        json!({ "budget_mib": 256, "peak_mib": peak_mib, "directory_mb": size_mb, "after_s": start.elapsed().as_secs() })
+        json!({ "budget_mib": 256, "peak_mib": peak_mib, "next_put_ms": put_ms, "directory_mb": size_mb, "after_s": start.elapsed().as_secs() })
     );
     assert!(peak_mib <= 294 && size_mb <= 300);
 }

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::rc::Rc;
 
 use quorate_base::checksum::hash128;
-use quorate_realms::kv::ops::{GuardedPut, Node, Op, Txn, Write};
+use quorate_realms::kv::ops::{GuardedPut, Node, Op, PlainPut, Txn, Write};
 
 use super::consul::history::ConsulHistory;
 use super::consul::oracle::CatalogOracle;
@@ -52,11 +52,13 @@ impl SharedState {
 
     /// Encodes a write so that its bytes are unique in the run, because the oracle identifies writes by their hash. Returns the
     /// hash and the bytes. A duplicate gets a fresh prefix, which the server's decoder ignores. The server would re-encode a lone
-    /// `GuardedPut` without that prefix, so an empty transaction is also appended to such a write.
+    /// `GuardedPut` or a `PlainPut` without that prefix, so an empty transaction is also appended to such a write.
     pub fn encode_unique(&mut self, mut write: Write) -> (u128, Rc<Vec<u8>>) {
         let mut bytes = write.encode();
         if !self.write_hashes.insert(hash128(&bytes)) {
-            if Write::open(&bytes).is_some_and(|write| GuardedPut::from_write(write).is_some()) {
+            if Write::open(&bytes).is_some_and(|write| {
+                GuardedPut::from_write(write).is_some() || PlainPut::from_write(write, u16::MAX).is_some()
+            }) {
                 write.ops.push(Op::Txn(Txn { nodes: vec![Node::default()] }));
                 bytes = write.encode();
             }
