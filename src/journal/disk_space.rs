@@ -1,5 +1,5 @@
 //! Divides the disk space that a data directory may use between the log and the snapshots. The space for snapshots in turn limits
-//! the size of the state.
+//! the size of the state. The log gives up most of its share as the state grows.
 
 use crate::layout::Params;
 
@@ -20,6 +20,12 @@ const LOG_MAX: u64 = 4 << 30;
 /// log could fill up before the snapshot is complete. The allowance is also limited to a tenth of the space outside the log.
 const LOG_EXTRA_MAX: u64 = 8 << 30;
 
+/// The log keeps at least the disk limit divided by this number.
+const LOG_MIN_DIVISOR: u64 = 14;
+
+/// Below this disk limit, the writes in flight need too much of the space for `dense_state_limit`.
+const DENSE_LIMIT_MIN: u64 = 900 << 20;
+
 /// The minimum space for the state, enough for sessions, an empty tree and a few keys.
 const STATE_MIN: u64 = 8 << 20;
 
@@ -30,9 +36,6 @@ pub struct DiskSpace {
     pub disk_limit: u64,
     pub segment_bytes: u64,
     pub segments_max: u32,
-    /// The maximum size of a snapshot. The disk has room for two, because the old snapshot is kept while the new one is written.
-    /// The size exceeds `state_limit`, because even a deletion adds to the history, and so makes the state larger at first.
-    pub snapshot_bytes_max: u64,
 }
 
 /// The error for a disk limit that is too small even for an empty node.
@@ -45,7 +48,7 @@ pub struct LimitTooSmall {
 impl DiskSpace {
     /// Chooses the segment size for a directory that is about to be formatted, and divides `disk_limit`.
     pub fn for_new_directory(disk_limit: u64) -> Result<DiskSpace, LimitTooSmall> {
-        let fits = |size: &&u64| log_share(disk_limit) >= 16 * **size;
+        let fits = |size: &&u64| disk_limit / LOG_MIN_DIVISOR >= u64::from(SEGMENTS_MIN) * **size;
         let size = SEGMENT_SIZES.iter().find(fits).unwrap_or(&SEGMENT_SIZES[SEGMENT_SIZES.len() - 1]);
         DiskSpace::new(disk_limit, *size)
     }
@@ -57,33 +60,42 @@ impl DiskSpace {
             return Err(LimitTooSmall { required_bytes });
         }
         let segments_max = (log_share(disk_limit) / segment_bytes).max(u64::from(SEGMENTS_MIN)) as u32;
-        let snapshot_bytes_max = snapshot_share(disk_limit, u64::from(segments_max) * segment_bytes);
-        Ok(DiskSpace { disk_limit, segment_bytes, segments_max, snapshot_bytes_max })
+        Ok(DiskSpace { disk_limit, segment_bytes, segments_max })
     }
 
-    /// Like `state_limit`, but for an existing log with these `params`, whose `disk_limit` may have changed since formatting.
-    /// Returns 0 if no space is left for the state.
+    /// The size to which client writes may grow the state, for a log with these `params`. It leaves room for a checkpoint with its
+    /// garbage, and for a whole second state that deletions have enlarged by half.
     pub fn state_limit_for(disk_limit: u64, params: &Params) -> u64 {
-        snapshot_share(disk_limit, params.log_bytes()) / 8 * 7
+        page_file_bytes(disk_limit, params) / 20 * 7
+    }
+
+    /// Like `state_limit_for`, but without the room for deletions. Use this only if the file system has that room beyond the limit.
+    pub fn dense_state_limit(disk_limit: u64, params: &Params) -> u64 {
+        match disk_limit {
+            DENSE_LIMIT_MIN.. => page_file_bytes(disk_limit, params) / 25 * 11,
+            _ => DiskSpace::state_limit_for(disk_limit, params),
+        }
+    }
+
+    /// Returns `params` with as many segments as fit beside a state of `state_bytes`.
+    pub fn fit_log(disk_limit: u64, params: &Params, state_bytes: u64) -> Params {
+        let log_bytes = disk_limit.saturating_sub(state_bytes.saturating_mul(3)).max(disk_limit / LOG_MIN_DIVISOR);
+        let file_count =
+            (log_bytes / params.segment_bytes).max(SEGMENTS_MIN.into()).min(params.files_max().into()) as u32;
+        let segments_max = params.segments_max.min(file_count);
+        Params { segments_max, extra_segments: file_count - segments_max, ..*params }
     }
 
     /// The maximum state size for a cluster's only voter. It can exceed `state_limit_for`, because such a node never stores a
     /// peer's state beside its own. One checkpoint writes at most `memory_bytes`, and cleaning keeps the extents in use below 1.4
     /// times the size of the state.
     pub fn single_node_state_limit(disk_limit: u64, params: &Params, memory_bytes: u64) -> u64 {
-        let page_file_bytes = disk_limit.saturating_sub(OVERHEAD_BYTES + params.log_bytes()) / 10 * 9;
-        (page_file_bytes.saturating_sub(memory_bytes) / 7 * 5).max(DiskSpace::state_limit_for(disk_limit, params))
+        (page_file_bytes(disk_limit, params) / 10 * 9).saturating_sub(memory_bytes) / 7 * 5
     }
 
     /// The smallest disk limit that is sufficient for a log with segments of `segment_bytes`.
     pub fn min_disk_limit(segment_bytes: u64) -> u64 {
         OVERHEAD_BYTES + u64::from(SEGMENTS_MIN) * segment_bytes + STATE_MIN * 5 / 2
-    }
-
-    /// The size in bytes to which client writes may grow the state: seven eighths of `snapshot_bytes_max`. The last eighth is for
-    /// deletions, sessions, and writes that are already in flight when the leader starts rejecting writes.
-    pub fn state_limit(&self) -> u64 {
-        self.snapshot_bytes_max / 8 * 7
     }
 
     pub fn params(&self) -> Params {
@@ -101,8 +113,10 @@ impl DiskSpace {
     }
 }
 
-fn snapshot_share(disk_limit: u64, log_bytes: u64) -> u64 {
-    disk_limit.saturating_sub(OVERHEAD_BYTES + log_bytes) / 5 * 2
+/// The space beside the smallest log.
+fn page_file_bytes(disk_limit: u64, params: &Params) -> u64 {
+    let file_count = DiskSpace::fit_log(disk_limit, params, disk_limit).files_max();
+    disk_limit.saturating_sub(OVERHEAD_BYTES + u64::from(file_count) * params.segment_bytes)
 }
 
 fn log_share(disk_limit: u64) -> u64 {
@@ -126,14 +140,19 @@ mod tests {
                     assert!(DiskSpace::for_new_directory(required_bytes).is_ok());
                 }
                 Ok(space) => {
-                    let params = space.params();
-                    assert_eq!(params.validate(), Ok(()), "{disk_limit}");
-                    let log_bytes = u64::from(params.files_max()) * params.segment_bytes;
-                    assert!(log_bytes + 2 * space.snapshot_bytes_max + OVERHEAD_BYTES <= disk_limit, "{space:?}");
-                    assert!(params.segments_max >= params.reserved_segments + 4, "{params:?}");
-                    assert!(space.state_limit() >= STATE_MIN / 8 * 7 && space.state_limit() < space.snapshot_bytes_max);
-                    assert!(space.state_limit() * 5 / 4 >= previous_limit, "a larger disk has less state: {space:?}");
-                    previous_limit = space.state_limit();
+                    let state_limit = DiskSpace::dense_state_limit(disk_limit, &space.params());
+                    for state_bytes in [0, state_limit / 2, state_limit] {
+                        let params = DiskSpace::fit_log(disk_limit, &space.params(), state_bytes);
+                        assert_eq!(params.validate(), Ok(()), "{disk_limit}");
+                        let log_bytes = u64::from(params.files_max()) * params.segment_bytes;
+                        assert!(log_bytes + state_bytes / 4 * 9 + OVERHEAD_BYTES <= disk_limit, "{space:?}");
+                        assert!(params.segments_max >= params.reserved_segments + 4, "{params:?}");
+                    }
+                    assert!(
+                        state_limit >= if disk_limit < 1_000_000_000 { STATE_MIN / 8 * 7 } else { disk_limit / 5 * 2 }
+                    );
+                    assert!(state_limit * 5 / 4 >= previous_limit, "a larger disk has less state: {space:?}");
+                    previous_limit = state_limit;
                 }
             }
             disk_limit += disk_limit / 37 + 4096;

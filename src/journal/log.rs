@@ -220,6 +220,10 @@ impl Log {
         self.file_count += 1;
     }
 
+    pub fn limit_files(&mut self, count: u32) {
+        self.params = Params { segments_max: count, extra_segments: 0, ..self.params };
+    }
+
     /// Gives up the last segment file if the log can do without it. The superblock must record the new count before the file is
     /// removed. Otherwise moves the end of the log to the first free file, so that the last files become free.
     pub fn shrink(&mut self) -> bool {

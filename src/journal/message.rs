@@ -49,6 +49,8 @@ pub enum StoreIn {
     Pacing(CheckpointPacing),
     /// Remove the segment files that an idle log does not need.
     Reclaim,
+    /// Changes the maximum number of segment files. Surplus files are removed as they become free.
+    LimitFiles(u32),
 }
 
 /// The progress of a checkpoint. The log may grow only in step with it.

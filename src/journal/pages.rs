@@ -11,11 +11,16 @@
 //! ```
 //! The root's header has the same magic number and checksum layout as a snapshot's chunks. An older build therefore reports an
 //! unknown format instead of damage.
+//!
+//! A root file has two halves: `root | footer | root | footer`. Each half is enough to open the checkpoint. The last footer covers
+//! all that precedes it, so releases that write only one half can read the file.
 
 use quorate_base::ports::File;
-use quorate_base::{Block, BlockMut, Index, PAGE, checksum};
+use quorate_base::{Block, BlockMut, ClusterId, Index, PAGE, checksum};
 
 use crate::Params;
+use crate::message::Base;
+use crate::snapshot::{Trailer, decode_seal, encode_footer};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"QSNP");
 /// The format version of a root. Roots and snapshots share one sequence of format versions.
@@ -92,6 +97,21 @@ impl Root {
         let crc = checksum::crc32c(&header[..36]);
         header[36..40].copy_from_slice(&crc.to_le_bytes());
         block.freeze()
+    }
+
+    /// Returns the contents of the root's file, up to the last footer.
+    pub fn encode_twice(&self, cluster: ClusterId, base: &Base) -> Block {
+        let root = self.encode();
+        Block::from_slice(&[root.padded(), &encode_footer(cluster, base, root.padded()), root.padded()].concat())
+    }
+
+    /// Decodes one half of a root file.
+    pub fn decode_half(cluster: ClusterId, half: &[u8]) -> Option<(Base, Root)> {
+        let (root, footer) = half.split_last_chunk::<{ 2 * PAGE }>()?;
+        let trailer = Trailer::decode(&footer[PAGE..]).ok()?.filter(|trailer| trailer.cluster == cluster)?;
+        let seal =
+            footer.get(..trailer.seal_length as usize).filter(|seal| checksum::hash128(seal) == trailer.seal_hash)?;
+        decode_seal(seal).zip(Root::decode(root)).filter(|(base, root)| base.index == root.index)
     }
 
     /// Returns the encoded length of the root, or `None` if `bytes` does not start with a valid root header.

@@ -121,6 +121,21 @@ pub fn encode_seal(base: &Base) -> Block {
     Block::from_slice(&bytes)
 }
 
+/// Returns the seal and the trailer that follow `data`.
+pub fn encode_footer(cluster: ClusterId, base: &Base, data: &[u8]) -> Block {
+    let seal = encode_seal(base);
+    let trailer = Trailer {
+        cluster,
+        index: base.index,
+        length: data.len() as u64,
+        seal_length: seal.len() as u64,
+        data_hash: checksum::hash128(data),
+        seal_hash: checksum::hash128(&seal),
+        build: Build::current(),
+    };
+    Block::from_slice(&[seal.padded(), &trailer.encode()].concat())
+}
+
 const SEAL_BYTES: usize = 40;
 
 /// Decodes a seal. Returns `None` for a seal in an earlier format, which does not record the log position.

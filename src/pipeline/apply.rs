@@ -549,7 +549,8 @@ impl Apply {
             self.pending_resets.extend((0..self.channels.edges.len() as u8).map(|edge_id| (edge_id, 0)));
         }
         let index = batch.index();
-        if std::mem::take(&mut self.has_first_command) || index.0.is_multiple_of(self.digest_interval) {
+        let is_digest_due = std::mem::take(&mut self.has_first_command) || index.0.is_multiple_of(self.digest_interval);
+        if is_digest_due && self.machine.lost_history().is_none() {
             self.channels.order.0.send_or_queue(ApplyOut::Digest { index, digest: self.machine.digest() });
         }
         self.last_applied = Base::from_header(batch.header());

@@ -85,6 +85,10 @@ pub struct OrderLimits {
     pub read_timeout: Nanos,
     /// How often the node looks for disk space to return.
     pub reclaim_interval: Nanos,
+    /// The bytes that an idle node's directory may take beyond twice its state.
+    pub idle_disk_bytes: u64,
+    /// The size of the log while the state is small.
+    pub log_params: Params,
 }
 
 impl Default for OrderLimits {
@@ -111,6 +115,8 @@ impl OrderLimits {
             read_ahead_bytes: 16 << 20,
             shutdown_checkpoint_bytes: 64 << 20,
             reclaim_interval: Nanos::from_millis(5_000),
+            idle_disk_bytes: 256 << 20,
+            log_params: *params,
             read_timeout: Nanos::from_millis(5_000),
         }
     }

@@ -202,6 +202,7 @@ impl Store {
                 assert!(below <= self.superblock.pending_base().unwrap_or(base).next(), "recycling above the base");
                 self.recycle_below = below;
             }
+            StoreIn::LimitFiles(count) => self.log.limit_files(count),
             StoreIn::Reclaim => self.space.is_reclaiming = true,
             StoreIn::Repair { .. } if !self.can_accept_repair() => return Some(request),
             StoreIn::Repair { batch } => self.repair(batch, disk),

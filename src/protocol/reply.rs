@@ -52,8 +52,8 @@ pub enum Status {
     #[error("a range within a transaction spans too many records; read it outside the transaction")]
     RangeTooLarge = 28,
     #[error(
-        "no majority of the nodes has disk space for more data: delete some, or give the nodes more (--disk); reads and \
-         deletions still work"
+        "no majority of the nodes has disk space or memory for more data: delete some, or give the nodes more (--disk, \
+         --memory); reads and deletions still work"
     )]
     DiskFull = 29,
     #[error("authentication is enabled, and the request has no user")]
@@ -104,12 +104,14 @@ pub enum Status {
     TooLarge = 51,
     #[error("the request needs keys that are lost, because no member has an intact copy; see `quorate lost`")]
     Lost = 52,
+    #[error("puts that keep their old value copy too many bytes per second: try again later, or send the value")]
+    TooManyCopies = 53,
 }
 
 impl Status {
     pub fn from_code(code: u16) -> Option<Status> {
         use Status::*;
-        const ALL: [Status; 43] = [
+        const ALL: [Status; 44] = [
             Ok,
             Malformed,
             SessionExpired,
@@ -153,6 +155,7 @@ impl Status {
             UsersFrozen,
             TooLarge,
             Lost,
+            TooManyCopies,
         ];
         ALL.into_iter().find(|status| *status as u16 == code)
     }

@@ -416,6 +416,7 @@ impl Realm for Kv {
         if self.store.history.is_empty() {
             self.store.history.start_at(history_end);
         }
+        self.store.history.bound_lost_blocks(self.store.revision.to_le_bytes());
         let history = &self.store.history;
         if history.end() != history_end || !(history.first()..=history_end).contains(&self.store.first_unfreed_change) {
             return Err(inconsistency_error("the numbers of its changes"));

@@ -55,6 +55,13 @@ pub fn measure(dir: &Path, configured_limit: Option<u64>) -> io::Result<(u64, u6
     Ok((configured_limit.unwrap_or(u64::MAX).min(available_bytes), used_bytes))
 }
 
+/// The largest state for a directory with this `disk_limit`. A full file system could keep the node from ever writing another
+/// checkpoint, so the margin to its size is wider than that to a configured limit.
+pub fn state_limit(dir: &Path, disk_limit: u64, params: &Params) -> u64 {
+    let available_bytes = measure(dir, None).map_or(disk_limit, |(bytes, _)| bytes);
+    DiskSpace::dense_state_limit(disk_limit, params).min(DiskSpace::state_limit_for(available_bytes, params))
+}
+
 /// Returns the `DiskSpace` of a directory that is about to be formatted.
 pub fn for_new_directory(config: &Config) -> Result<DiskSpace, StartError> {
     let (limit, _) = measure(&config.data_dir, config.disk_limit).map_err(|error| measure_error(config, error))?;
@@ -88,7 +95,7 @@ pub fn watch(config: &Config, dir: Arc<DataDir>, params: Params, volume: Arc<Vol
         }
         volume.disk_limit.set(limit);
         volume.used_bytes.set(used_bytes);
-        volume.state_limit.set(DiskSpace::state_limit_for(limit, &params));
+        volume.state_limit.set(state_limit(dir.path(), limit, &params));
         let memory_budget = volume.checkpoints.memory_budget_bytes.read();
         volume.sole_voter_state_limit.set(DiskSpace::single_node_state_limit(limit, &params, memory_budget));
     };

@@ -64,7 +64,8 @@ fn format_with_checkpoint(
     let (cluster, member_id, founders, first_boot) = bootstrap_values(config, false);
     let params = disk_space::for_new_directory(config)?.params();
     let convert_error = |error| StartError::Convert { dir: config.data_dir.display().to_string(), error };
-    let mut conversion = Conversion::new(&mut disk, index, params.extent_bytes())?;
+    let mut conversion =
+        Conversion::new(&mut disk, index, params.extent_bytes(), quorate_realms::machine::FEATURE_LEVEL)?;
     let base = feed(&mut conversion, &mut disk, cluster).map_err(convert_error)?;
     conversion.finish(&mut disk, cluster, File::Snapshot(index), base).map_err(convert_error)?;
     let boot = first_boot.max(BootCount(max_boot.0 + 1));

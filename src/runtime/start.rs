@@ -146,6 +146,8 @@ pub fn host(edge_wakers: Vec<Arc<LoopWaker>>) -> Host {
         read_file: read,
         mover: None,
         forward_budget: Default::default(),
+        forward_threads: Some(crate::thread_quota::FORWARDS.size()),
+        check_threads: Some(crate::thread_quota::CHECKS.size()),
     }
 }
 

@@ -14,6 +14,10 @@ use quorate_pipeline::node::CoreStages;
 use quorate_pipeline::stage_group::Ports;
 use quorate_pipeline::stages::{LastTurns, Stages};
 
+use crate::callers::Callers;
+use crate::run::Scenario;
+use crate::world::{CALLERS_SEED_SALT, World};
+
 /// Probability that a runnable thread is skipped in one turn.
 const SKIP_CHANCE: f64 = 0.3;
 /// Probability that an edge, apply or storage is slow, and the longest delay. It exceeds the time that a read waits for a view.
@@ -138,5 +142,42 @@ impl SimThreads {
         }
         let deadline = self.threads.iter().map(|thread| thread.deadline).min().unwrap_or(Nanos::MAX);
         Turn { has_more_work: self.threads.iter().any(|thread| thread.is_runnable(now)), deadline }
+    }
+}
+
+impl World {
+    /// Creates a world with the clients of any door, on machines with two or five edges.
+    pub fn with_cores(seed: u64) -> World {
+        let mut rng = Rng::new(seed);
+        let mut world = match *rng.pick(&[
+            Scenario::Native,
+            Scenario::Native,
+            Scenario::Etcd,
+            Scenario::Consul,
+            Scenario::Sessions,
+        ]) {
+            Scenario::Sessions => World::with_session_clients(seed),
+            // These seeds add ZooKeeper clients, which depend most on the order of reads.
+            Scenario::Native => World::with_callers(seed.wrapping_mul(3).wrapping_add(2), Scenario::Native),
+            scenario => World::with_callers(seed, scenario),
+        };
+        assert!(world.machines.processes().next().is_none(), "the number of cores is set before a node starts");
+        world.swarm.cores = *rng.pick(&[2, 3, 4, 4, 8, 8]);
+        world
+    }
+
+    /// Like `with_cores`, but several times cheaper. Has only the doors that read from views, at most three voters, no huge commands,
+    /// and a short fault phase.
+    pub fn with_edges(seed: u64) -> World {
+        let mut rng = Rng::new(seed);
+        let is_small = |seed: &u64| {
+            let swarm = Callers::random_swarm(&mut Rng::new(seed ^ CALLERS_SEED_SALT));
+            swarm.voter_count <= 3 && swarm.params.segment_bytes < 1 << 20
+        };
+        let seed = std::iter::repeat_with(|| rng.below(1 << 60) * 3 + 2).find(is_small).expect("the seeds never end");
+        let mut world = World::with_callers(seed, *rng.pick(&[Scenario::Native, Scenario::Native, Scenario::Etcd]));
+        world.swarm.cores = *rng.pick(&[2, 3, 4, 4, 8, 8]);
+        world.swarm.fault_phase_max = Nanos::from_millis(2_000);
+        world
     }
 }

@@ -47,6 +47,8 @@ pub struct DiskOptions {
     pub tear_chance: f64,
     /// Whether the disk is full, so that files cannot be created or extended.
     pub is_full: bool,
+    /// Like `is_full`, for the page files only.
+    pub are_pages_full: bool,
     /// The limit on the total size of all files in bytes, including a removed snapshot file that is kept for reuse. `None` means
     /// unlimited.
     pub capacity: Option<u64>,
@@ -70,6 +72,7 @@ impl Default for DiskOptions {
             write_error_chance: 0.0,
             tear_chance: 0.5,
             is_full: false,
+            are_pages_full: false,
             capacity: None,
             is_dead: false,
         }
@@ -156,6 +159,8 @@ pub struct VirtualDisk {
     pub extent_store: Arc<ExtentStore>,
     /// Files that were corrupted at rest, possibly after the node verified them.
     pub corrupted_files: BTreeSet<File>,
+    /// The indexes of the root files that existed when the process started.
+    pub roots_at_start: Vec<Index>,
     /// Describes a write in flight that overlapped another write, or whose file was removed. Such a conflict is a bug
     /// in the server, because the operations could complete in either order.
     pub write_conflict: Option<String>,
@@ -380,7 +385,7 @@ impl VirtualDisk {
             None => return Err(make_fault("no such file")),
             Some(image) if file.can_grow() => {
                 let extra_bytes = (offset as usize + bytes.len()).saturating_sub(image.len());
-                if !self.has_space(extra_bytes) {
+                if self.options.are_pages_full || !self.has_space(extra_bytes) {
                     return Err(make_fault("no space left on device"));
                 }
             }
@@ -390,7 +395,7 @@ impl VirtualDisk {
             Some(_) => {}
         }
         if let File::Pages(_) = file {
-            self.extent_store.extents().insert((file, offset), block.clone());
+            self.extent_store.on_written(file, offset, block);
         }
         let is_lost = self.rng.chance(self.options.lost_write_chance);
         let is_misdirected = self.rng.chance(self.options.misdirected_write_chance);

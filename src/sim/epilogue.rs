@@ -148,7 +148,7 @@ impl World {
         self.oracles.forget(node);
         self.machines[node].disk.restore(backup.image.clone());
         for (id, base) in other_bases {
-            self.machines[id].disk.flip_bit(File::Snapshot(base), 0, 0);
+            self.machines[id].disk.damage_root(File::Snapshot(base), 0, 0);
         }
         nodes.iter().for_each(|&id| self.start_after(id, Nanos::from_millis(50)));
         self.stats.states_lost += 1;
@@ -235,7 +235,7 @@ impl World {
             let disk = &mut self.machines[node].disk;
             for file in disk.snapshot_files() {
                 // Flip bit 1, because an earlier fault may have flipped bit 0, and a second flip would repair it.
-                disk.flip_bit(file, 0, 1);
+                disk.damage_root(file, 0, 1);
             }
             self.start_after(node, Nanos::from_millis(10));
         }

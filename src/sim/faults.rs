@@ -146,6 +146,9 @@ pub struct SwarmConfig {
     pub wipeable_node: Option<NodeId>,
     /// The number of faults to inject before healing starts.
     pub fault_count: u64,
+    pub fault_phase_max: Nanos,
+    /// If set, the nodes plan their disk space as real nodes do, and their memory is measured.
+    pub disk_limit: Option<u64>,
     /// Whether a disk is restored from an old copy at the end of the run.
     pub restores_old_disk: bool,
     /// Whether every copy of one batch, or every snapshot, is damaged as the last step of the run.
@@ -311,6 +314,8 @@ impl SwarmConfig {
             checkpoints: CheckpointLimits::default(),
             wipeable_node,
             fault_count: rng.between(10, 25),
+            fault_phase_max: Nanos::from_millis(10_000),
+            disk_limit: None,
             restores_old_disk: voter_count > 1 && rng.chance(0.1),
             // This fault is more likely in a world with one voter, because no earlier fault may damage that voter's only copy of
             // the log.

@@ -36,6 +36,7 @@ pub mod run;
 mod service;
 mod sessions;
 pub mod stats;
+mod storage;
 mod targeted_faults;
 #[cfg(test)]
 mod tests;

@@ -263,6 +263,8 @@ pub fn tuning(swarm: &SwarmConfig, seed: u64) -> Tuning {
     tuning.order.retained_bytes = swarm.params.usable_bytes() / 4;
     tuning.order.transfer_retained_bytes = swarm.params.usable_bytes() / 2;
     tuning.order.reclaim_interval = Nanos::from_millis(1_000);
+    tuning.order.idle_disk_bytes = 512 << 10;
+    tuning.order.log_params = swarm.params;
     tuning.checkpoints.spare_page_bytes = 8 << 10;
     tuning.window_bytes = 64 << 10;
     tuning.window_count = 8;
@@ -298,6 +300,7 @@ impl Machine {
     ) -> Result<RecoveryReport, OpenError> {
         self.disk.now = now;
         self.disk_errors_at_start = self.disk.fault_stats.errors;
+        self.disk.roots_at_start = self.disk.contents().keys().filter_map(|file| file.snapshot_index()).collect();
         let opened_log = journal::open(&mut self.disk, &swarm.params, expected_owner(self.id), seed)?;
         let report = opened_log.report.clone();
         let boot = opened_log.hard_state.boot;

@@ -11,12 +11,13 @@ pub use checkpoints::decode_root;
 use elections::Elections;
 use quorate_base::ports::File;
 use quorate_base::{Build, Chain, Epoch, Index, Member, MemberId, Membership, NodeId, PAGE, checksum};
+use quorate_journal::pages::Root;
 use quorate_journal::snapshot::Trailer;
 use quorate_journal::{Batch, BatchHeader, Log};
 use quorate_replica::{LastEntry, Replica};
 
 use crate::disk::VirtualDisk;
-use crate::machine::Machines;
+use crate::machine::{CLUSTER, Machines};
 
 /// The oracles' record of one node, kept across restarts.
 #[derive(Clone, Debug, Default)]
@@ -294,9 +295,15 @@ impl Oracles {
             replica.snapshots().last().map(|base| base.index).filter(|&index| index > view.snapshot_index)
         {
             view.snapshot_index = verified_index;
+            // A crash may have torn the last footer of a root that an earlier process wrote.
+            let may_use_half = disk.roots_at_start.contains(&verified_index);
             let files = [File::Snapshot(verified_index), File::AltSnapshot(verified_index)];
-            let is_present =
-                |file| corrupted_files.contains(file) || contents.get(file).is_some_and(|image| is_intact(image));
+            let is_present = |file| {
+                corrupted_files.contains(file)
+                    || contents
+                        .get(file)
+                        .is_some_and(|image| is_intact(image) || may_use_half && has_intact_half(image))
+            };
             if !files.iter().any(is_present) {
                 bail!("20: node {node_id} reports the incomplete snapshot at {verified_index} as verified");
             }
@@ -418,4 +425,8 @@ fn is_sealed(image: &[u8]) -> bool {
 fn is_intact(image: &[u8]) -> bool {
     let Some(Ok(Some(trailer))) = decode_trailer(image) else { return false };
     image.get(..trailer.length as usize).is_some_and(|data| checksum::hash128(data) == trailer.data_hash)
+}
+
+fn has_intact_half(image: &[u8]) -> bool {
+    image.chunks((image.len() / 2).max(1)).any(|half| Root::decode_half(CLUSTER, half).is_some())
 }

@@ -8,8 +8,6 @@ use crate::world::World;
 pub const OPS_MIN: u64 = 500;
 /// The minimum number of operations acknowledged after the faults end.
 const HEALING_OPS_MIN: u64 = 100;
-/// The maximum duration of the fault phase.
-const FAULT_PHASE_MAX: Nanos = Nanos(10_000_000_000);
 /// The time limit for each phase after the faults, in virtual time.
 const RECOVERY_TIMEOUT: Nanos = Nanos(20_000_000_000);
 /// The extra time that the converging phase gets for the last Consul sessions to expire.
@@ -17,6 +15,8 @@ const CONSUL_EXPIRY_GRACE: Nanos = Nanos(22_000_000_000);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
+    /// A script drives the world. No random faults are injected.
+    Script,
     /// Faults are injected while clients run.
     Faults,
     /// The faults have ended, and the cluster must serve clients again.
@@ -39,7 +39,7 @@ impl World {
                 let is_complete = self.stats.faults >= self.swarm.fault_count
                     && self.stats.crashes > 0
                     && self.clients.acked_count >= OPS_MIN - HEALING_OPS_MIN;
-                if is_complete || elapsed > FAULT_PHASE_MAX {
+                if is_complete || elapsed > self.swarm.fault_phase_max {
                     self.stop_faults();
                     self.faults_ended_at = self.now;
                     self.capture_disk_image();
@@ -75,7 +75,7 @@ impl World {
                 }
             }
             Phase::DataLoss => self.check_loss_reported(elapsed > RECOVERY_TIMEOUT),
-            Phase::Finished => {}
+            Phase::Script | Phase::Finished => {}
         }
     }
 

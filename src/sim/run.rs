@@ -19,6 +19,10 @@ pub enum Scenario {
     Consul,
     /// Like `Sessions`, `Native`, `Etcd` or `Consul`, on machines with several cores and edges.
     Cores,
+    /// Like `Cores`, with shorter and smaller worlds.
+    Edges,
+    /// Damages all members, and limits their memory and their disks.
+    Storage,
     /// Adds non-members that connect to the peer ports.
     Outsiders,
     /// Clients of all doors use each node from the moment it starts.
@@ -42,12 +46,17 @@ pub fn run(scenario: Scenario, seed: u64, prints_trace: bool) -> RunResult {
         Scenario::Sessions => World::with_session_clients(seed),
         Scenario::Native | Scenario::Etcd | Scenario::Consul => World::with_callers(seed, scenario),
         Scenario::Cores => World::with_cores(seed),
+        Scenario::Edges => World::with_edges(seed),
+        Scenario::Storage => World::with_storage_limits(seed),
         Scenario::Outsiders => World::with_outsiders(seed),
         Scenario::FirstSeconds => World::with_first_seconds(seed),
     };
     world.trace.is_printed = prints_trace;
     if prints_trace {
         println!("{:#?}", world.swarm);
+    }
+    if scenario == Scenario::Storage {
+        world.run_storage_script();
     }
     world.run();
     world.collect_stats();
@@ -74,14 +83,14 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "exhaustive: runs 48 worlds"]
+    #[ignore = "exhaustive: runs 54 worlds"]
     fn further_seeds_give_the_same_run_twice() {
         assert_deterministic(2..=4);
     }
 
     fn assert_deterministic(seeds: std::ops::RangeInclusive<u64>) {
         use Scenario::*;
-        let scenarios = [Plain, Sessions, Native, Etcd, Consul, Cores, Outsiders, FirstSeconds];
+        let scenarios = [Plain, Sessions, Native, Etcd, Consul, Cores, Storage, Outsiders, FirstSeconds];
         for (scenario, seed) in
             scenarios.into_iter().flat_map(|scenario| seeds.clone().map(move |seed| (scenario, seed)))
         {

@@ -92,6 +92,7 @@ impl World {
             let has_enough_acks = match self.phase {
                 Phase::Faults => self.clients.acked_count >= 2 * OPS_MIN,
                 Phase::Healing => self.has_enough_acks(),
+                Phase::Script => return self.schedule(Nanos::from_millis(500), Event::Client(client)),
                 _ => return,
             };
             if self.are_writes_paused() {

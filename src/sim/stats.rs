@@ -28,6 +28,10 @@ stats! {
     faults,
     /// The number of processes that faults have killed.
     crashes,
+    damage_rounds,
+    damaged_transfers,
+    dropped_losses,
+    large_states,
     crashes_in_recovery,
     halts,
     /// The number of worlds in which the cluster raised its feature level.
@@ -194,6 +198,12 @@ impl Stats {
                 ("responses to Consul clients", self.consul_replies),
                 ("responses to ZooKeeper clients", self.zk_replies),
             ],
+            Scenario::Storage => vec![
+                ("rounds of damage on all members", self.damage_rounds),
+                ("transfers from damaged members", self.damaged_transfers),
+                ("losses that were dropped", self.dropped_losses),
+                ("states larger than the memory", self.large_states),
+            ],
             Scenario::Outsiders => vec![
                 ("elections", self.elections),
                 ("snapshot installs", self.installs),
@@ -228,7 +238,7 @@ impl Stats {
                 ("sessions and checks that expired", self.consul_expiries),
                 ("probes of hosts and ports", self.consul_probes),
             ],
-            Scenario::Native | Scenario::Cores => vec![
+            Scenario::Native | Scenario::Cores | Scenario::Edges => vec![
                 ("elections", self.elections),
                 ("snapshot installs", self.installs),
                 ("responses to native clients", self.native_replies),
@@ -278,6 +288,7 @@ impl fmt::Display for Stats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let scenario = match (self.session_replies, self.native_replies) {
             _ if self.leaderless_native_reads > 0 => Scenario::FirstSeconds,
+            _ if self.damage_rounds > 0 => Scenario::Storage,
             (0, 0) => Scenario::Plain,
             (0, _) if self.etcd_replies > 0 => Scenario::Etcd,
             (0, _) if self.consul_replies > 0 => Scenario::Consul,

@@ -373,7 +373,7 @@ impl World {
         }
         let (node, index) = *self.fault_rng.pick(&eligible_snapshots);
         let offset = self.fault_rng.below(64);
-        self.machines[node].disk.flip_bit(File::Snapshot(index), offset, 3);
+        self.machines[node].disk.damage_root(File::Snapshot(index), offset, 3);
         self.log(|| format!("  snapshot {index} of node {node}"));
         self.crash(node, true, false);
         true

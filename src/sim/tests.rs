@@ -296,7 +296,7 @@ fn world_with_data_loss(seed: u64, [log_holder, snapshot_holder, lagging_node]: 
     for (node, from) in [(log_holder, recovery.superblock.hard_state.base.index.next()), (snapshot_holder, Index(0))] {
         let disk = &mut world.machines[node].disk;
         let newer_files = disk.snapshot_files().into_iter().filter(|file| file.snapshot_index() >= Some(from));
-        newer_files.for_each(|file| disk.flip_bit(file, 0, 0));
+        newer_files.for_each(|file| disk.damage_root(file, 0, 0));
     }
     [log_holder, snapshot_holder, lagging_node]
         .into_iter()

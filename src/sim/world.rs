@@ -39,7 +39,7 @@ const BUSY_TURNS_MAX: u32 = 20_000;
 /// The salt for the seeds of worlds with session clients, which makes them differ from plain worlds.
 const SESSIONS_SEED_SALT: u64 = 0x7a6b << 32;
 /// The salt for the seeds of worlds with `Callers`, the simulated clients of the doors.
-const CALLERS_SEED_SALT: u64 = 0x6b76 << 32;
+pub(super) const CALLERS_SEED_SALT: u64 = 0x6b76 << 32;
 /// The number of extra machines that may join the initial members.
 pub const SPARE_MACHINES: u8 = 2;
 
@@ -157,26 +157,6 @@ impl World {
             world.schedule(Nanos::from_millis(100), Event::Caller(index));
         }
         world.callers = Some(Box::new(callers));
-        world
-    }
-
-    /// Creates a world with the clients of any door, on machines with two or five edges.
-    pub fn with_cores(seed: u64) -> World {
-        let mut rng = Rng::new(seed);
-        let mut world = match *rng.pick(&[
-            Scenario::Native,
-            Scenario::Native,
-            Scenario::Etcd,
-            Scenario::Consul,
-            Scenario::Sessions,
-        ]) {
-            Scenario::Sessions => World::with_session_clients(seed),
-            // These seeds add ZooKeeper clients, which depend most on the order of reads.
-            Scenario::Native => World::with_callers(seed.wrapping_mul(3).wrapping_add(2), Scenario::Native),
-            scenario => World::with_callers(seed, scenario),
-        };
-        assert!(world.machines.processes().next().is_none(), "the number of cores is set before a node starts");
-        world.swarm.cores = *rng.pick(&[2, 3, 4, 4, 8, 8]);
         world
     }
 
@@ -465,6 +445,7 @@ impl World {
     }
 
     fn turn(&mut self, node: NodeId) {
+        self.measure_resources(node);
         let now = self.now;
         let machine = &mut self.machines[node];
         machine.wake_at = Nanos::MAX;

@@ -43,6 +43,10 @@ use crate::{History, Key, Table};
 /// `SummaryFn` can be used before its leaves are loaded. Other tables must be loaded in full before use.
 pub type SummaryFn = fn(Key<'_>, &[u8]) -> Option<usize>;
 
+/// A node cannot start without the tables that have no `SummaryFn`. Up to this size, the index therefore holds a copy of each.
+const COPIED_TABLE_BYTES_MAX: u64 = 2 << 20;
+const WHOLE_RECORD: SummaryFn = |_, value| Some(value.len());
+
 /// The tables and histories that a checkpoint stores.
 pub trait StateParts {
     /// The id and the summary function of each table, sorted by id.

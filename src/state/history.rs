@@ -308,7 +308,7 @@ impl History {
 
     /// Drops the full blocks in which all entry numbers are less than `below`.
     pub fn truncate_front(&mut self, below: u64) {
-        let is_obsolete = |block: &Arc<Block>| block.is_full() && block.end() <= below;
+        let is_obsolete = |block: &Arc<Block>| block.is_full() && block.end() <= below && !block.is_lost();
         while self.blocks.front().is_some_and(is_obsolete)
             && let Some(block) = self.blocks.pop_front()
         {
@@ -408,9 +408,10 @@ impl History {
         Some(((end - index) as u64, (block.start(end) - block.start(index)) as u64))
     }
 
-    /// The number of the entry whose predecessor is entry `number`, if there is one.
+    /// The number of the entry whose predecessor is entry `number`, if there is one. If a lost block may hold that entry, returns
+    /// an entry of that block, so that the caller's read fails.
     pub fn successor(&self, number: u64) -> Option<u64> {
-        self.links.successor(number)
+        self.links.successor(number).or(self.last_lost_block().filter(|first| *first > number))
     }
 
     /// Follows the predecessors of entry `number`, and returns the lowest entry number reached that is not less than `limit`.

@@ -30,7 +30,7 @@ impl KeyRange {
     }
 }
 
-/// A leaf that no member can read.
+/// A leaf that no member can read, or a history with such a block.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LostRange {
     pub table: PartId,
@@ -42,6 +42,10 @@ pub struct LostRange {
 }
 
 impl LostRange {
+    pub fn is_history(&self) -> bool {
+        self.table[1] == crate::snapshot::HISTORY_TABLE
+    }
+
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.table);
         out.extend_from_slice(&self.checksum.to_le_bytes());
@@ -73,6 +77,9 @@ impl LostRange {
 impl std::fmt::Display for LostRange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         const SHOWN_BYTES_MAX: usize = 256;
+        if self.is_history() {
+            return f.write_str("the old versions of the keys (not their current values)");
+        }
         let is_tree = self.table[0] == crate::RealmId::Tree as u8;
         let quote = |key: &[u8]| {
             // A znode's key has a zero byte in place of the last slash.

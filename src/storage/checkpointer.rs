@@ -107,9 +107,8 @@ impl Checkpointer {
     /// Starts writing the state at `base`. `is_allowed` is false if a transfer or a load has begun since the request.
     pub fn on_begun(&mut self, cx: &mut Context, base: Base, start: CheckpointStart, is_allowed: bool) {
         self.is_beginning = false;
-        // The page files may take 20/7 times the maximum size of the state on disk. This checkpoint may take 9/7 times that size.
-        // The rest is reserved for receiving a peer's state or rewriting the whole state.
-        let capacity = (cx.config.volume.state_max() / 7).saturating_mul(9);
+        // The rest of the page files is reserved for receiving a peer's state or rewriting the whole state.
+        let capacity = (cx.config.volume.state_max() / 6).saturating_mul(7);
         let writer = CheckpointWriter::begin(&mut self.index, start, base.index.0, capacity);
         if !is_allowed || base.index <= self.schedule.newest_index {
             self.schedule.is_requested = true;

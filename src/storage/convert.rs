@@ -9,10 +9,8 @@ use quorate_base::{Block, BlockMut, ClusterId, Index, checksum};
 use quorate_journal::message::Base;
 use quorate_journal::pages::{Extent, Root, locate, slots_per_file};
 use quorate_journal::snapshot::{self, SnapshotFileError, Trailer, round_up_to_page};
-use quorate_realms::machine::Machine;
-use quorate_state::checkpoint::{
-    CheckpointIndex, CorruptionError, DeltaReceiver, ReceiveStep, SnapshotConverter, StateParts,
-};
+use quorate_realms::machine::{Machine, OLDEST_LEVEL};
+use quorate_state::checkpoint::{CheckpointIndex, CorruptionError, DeltaReceiver, ReceiveStep, SnapshotConverter};
 use quorate_state::snapshot::{Loader, SnapshotError};
 
 /// The size of one read from a snapshot file.
@@ -48,8 +46,13 @@ struct ExtentWriter {
 
 impl Conversion {
     /// Starts to convert the snapshot at `index`. The new extents are placed after the end of any existing page files, so a crash
-    /// leaves other checkpoints intact.
-    pub fn new(disk: &mut impl BlockingDisk, index: Index, extent_bytes: u64) -> Result<Conversion, DiskFault> {
+    /// leaves other checkpoints intact. Builds from `feature_level` on can open the result.
+    pub fn new(
+        disk: &mut impl BlockingDisk,
+        index: Index,
+        extent_bytes: u64,
+        feature_level: u16,
+    ) -> Result<Conversion, DiskFault> {
         let (mut page_files, mut next_slot) = (BTreeSet::new(), 0);
         for (file, len) in disk.files()? {
             if let File::Pages(number) = file {
@@ -61,7 +64,7 @@ impl Conversion {
         let root = Root { index, extent_bytes, extents: Vec::new(), manifest: Vec::new() };
         Ok(Conversion {
             loader: Loader::new(index),
-            converter: SnapshotConverter::new(index.0, Machine::new().tables()),
+            converter: SnapshotConverter::new(index.0, Machine::new().tables_at(feature_level)),
             writer: ExtentWriter { receiver, root, page_files, next_slot },
         })
     }
@@ -97,7 +100,7 @@ impl Conversion {
     ) -> Result<(), ConvertError> {
         let Conversion { loader, converter, mut writer } = self;
         converter.finish(loader.finish()?, |part| writer.write(disk, part))?;
-        let root = Block::from_slice(writer.root.encode().padded());
+        let root = writer.root.encode_twice(cluster, &base);
         snapshot::write(disk, cluster, file, std::iter::once(root), base)?;
         Ok(())
     }
@@ -149,7 +152,7 @@ pub fn replace_snapshot_file(
     extent_bytes: u64,
 ) -> Result<(), ConvertError> {
     let trailer = snapshot::inspect(disk, cluster, file)?.trailer;
-    let mut conversion = Conversion::new(disk, base.index, extent_bytes)?;
+    let mut conversion = Conversion::new(disk, base.index, extent_bytes, OLDEST_LEVEL)?;
     conversion.feed_file(disk, &trailer, |disk, offset, buf| disk.read(file, offset, buf))?;
     let root_file =
         if let File::Snapshot(index) = file { File::AltSnapshot(index) } else { File::Snapshot(base.index) };

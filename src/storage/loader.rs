@@ -87,7 +87,7 @@ impl Load {
             self.opener = Some(opener);
             return Ok(None);
         }
-        let (state, index) = build_state(self.base, *opener, cx.config.leaf_reader(&root), Machine::install)?;
+        let (state, index) = build_state(self.base, *opener, cx.config.leaf_reader(&root))?;
         Ok(Some(LoadedCheckpoint { state, index, root }))
     }
 
@@ -111,7 +111,6 @@ pub(crate) fn build_state(
     base: Base,
     opener: CheckpointOpener,
     leaf_reader: Option<Arc<dyn LeafReader>>,
-    install: impl FnOnce(&mut Machine, Vec<(u8, u8, LoadedPart)>) -> Result<(), InconsistentState>,
 ) -> Result<(LoadedState, CheckpointIndex), LoadError> {
     let OpenedCheckpoint { mut parts, checkpoint, saved_tables } = opener.finish()?;
     // Attach the leaf reader before `install`, because a realm may read records while it rebuilds its indexes.
@@ -126,7 +125,7 @@ pub(crate) fn build_state(
         }
     }
     let mut machine = Machine::new();
-    install(&mut machine, parts)?;
+    machine.install(parts)?;
     Ok((LoadedState { base, machine, saved_tables }, checkpoint))
 }
 
@@ -147,7 +146,7 @@ pub fn load(
                 .or_else(|error| try_read(request.second_copy().ok_or(error)?))?;
         }
         if !opener.has_work() {
-            return Ok(build_state(base, opener, None, Machine::install)?.0.machine);
+            return Ok(build_state(base, opener, None)?.0.machine);
         }
         opener.step()?;
     }

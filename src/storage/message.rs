@@ -180,6 +180,8 @@ pub enum StateRequest {
     RepairOverdue(u64),
     /// No member has a damaged leaf, but an older checkpoint and the log may rebuild it after a restart.
     Restart,
+    /// No member has an intact copy of the history block that begins with this entry.
+    HistoryBlockLost(u64),
     /// These leaves are damaged on all members. After a load, an empty list follows only when its repairs have ended.
     Lost(Vec<IndexedLeaf>),
     /// Find the leaves for a peer's request. The response is `Found`, with the same id.
@@ -249,4 +251,5 @@ pub struct StateProgress {
     pub is_memory_low: bool,
     /// Whether the committed batches that were in the log at startup are applied.
     pub has_replayed: bool,
+    pub has_lost_history: bool,
 }

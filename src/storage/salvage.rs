@@ -1,5 +1,6 @@
 //! Opens what is readable of a damaged checkpoint, with blocking calls. The leaves of large tables stay on disk.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_base::PAGE;
@@ -19,26 +20,30 @@ pub struct Salvaged {
     /// The state. The caller must drop `lost_ranges` before it reads any record.
     pub machine: Machine,
     pub lost_ranges: Vec<LostRange>,
-    /// Whether the old versions of all keys are missing.
-    pub has_lost_history: bool,
 }
 
 /// Returns zeros for the sectors that the disk cannot read, so that the other leaves of a read survive.
 struct LenientReader {
     root: Arc<Root>,
     pages: Arc<dyn PageReader>,
+    /// The leaves of which the index has a copy, keyed by offset.
+    copies: BTreeMap<u64, Vec<u8>>,
 }
 
 impl LeafReader for LenientReader {
     fn read(&self, offset: u64, len: usize) -> Vec<u8> {
-        read_blocking(&self.root, offset, len, |file, offset, buf| {
+        let mut bytes = read_blocking(&self.root, offset, len, |file, offset, buf| {
             if self.pages.read(file, offset, buf).is_err() {
                 buf.chunks_mut(PAGE)
                     .zip((offset..).step_by(PAGE))
                     .for_each(|(page, offset)| _ = self.pages.read(file, offset, page));
             }
             Ok(())
-        })
+        });
+        for (start, copy) in self.copies.range(offset..offset + bytes.len() as u64) {
+            bytes[(start - offset) as usize..].iter_mut().zip(copy).for_each(|(byte, copy)| *byte = *copy);
+        }
+        bytes
     }
 
     fn on_fatal_damage(&self, _: &CorruptionError) {}
@@ -50,29 +55,24 @@ impl LenientReader {
         try_read(request).or_else(|_| try_read(request.second_copy().unwrap_or(request)))
     }
 
-    fn find_leaves(&self, is_wanted: impl Fn(u64) -> bool) -> Result<Vec<IndexedLeaf>, CorruptionError> {
-        let (mut scan, mut leaves) = (IndexScan::new(&self.root.manifest)?, Vec::new());
-        while !scan.step(|leaf| leaves.extend(is_wanted(leaf.offset()).then(|| leaf.clone())))? {
+    fn scan(&self, mut visit: impl FnMut(&IndexedLeaf, &[u8])) -> Result<(), CorruptionError> {
+        let mut scan = IndexScan::new(&self.root.manifest)?;
+        while !scan.step(&mut visit)? {
             while let Some(request) = scan.next_read() {
                 self.complete(&mut scan, request)?;
             }
         }
-        Ok(leaves)
+        Ok(())
     }
 }
 
-/// Fails if both copies of the index are damaged, or a table that cannot be evicted.
+/// Fails if both copies of the index are damaged, or a large table that cannot be evicted.
 pub fn load(base: Base, root: Arc<Root>, pages: Arc<dyn PageReader>) -> Result<Salvaged, LoadError> {
-    let reader = Arc::new(LenientReader { root, pages });
-    try_load(base, &reader, false).or_else(|_| try_load(base, &reader, true))
-}
-
-fn try_load(base: Base, reader: &Arc<LenientReader>, has_lost_history: bool) -> Result<Salvaged, LoadError> {
+    let (reader, mut copies) = (LenientReader { root, pages, copies: BTreeMap::new() }, BTreeMap::new());
+    reader.scan(|leaf, summaries| copies.extend(leaf.rebuild(summaries).map(|bytes| (leaf.offset(), bytes))))?;
+    let reader = Arc::new(LenientReader { copies, ..reader });
     let mut opener = open(&reader.root, LeafMode::Verify)?;
     opener.history_bytes_max = Some(RESIDENT_HISTORY_BYTES);
-    if has_lost_history {
-        opener.omit_histories();
-    }
     loop {
         while let Some(request) = opener.next_read() {
             while let Err(error) = reader.complete(&mut opener, request) {
@@ -86,9 +86,9 @@ fn try_load(base: Base, reader: &Arc<LenientReader>, has_lost_history: bool) -> 
         }
         opener.step()?;
     }
-    let leaves = reader.find_leaves(|offset| opener.lost_offsets.contains(&offset))?;
-    let install = if has_lost_history { Machine::install_without_history } else { Machine::install };
-    let machine = build_state(base, opener, Some(reader.clone()), install)?.0.machine;
-    let lost_ranges = leaves.iter().filter_map(|leaf| machine.lost_range(leaf)).collect();
-    Ok(Salvaged { machine, lost_ranges, has_lost_history })
+    let mut leaves = Vec::new();
+    reader.scan(|leaf, _| leaves.extend(opener.lost_offsets.contains(&leaf.offset()).then(|| leaf.clone())))?;
+    let machine = build_state(base, opener, Some(reader))?.0.machine;
+    let lost_ranges = leaves.iter().filter_map(|leaf| machine.lost_range(leaf)).chain(machine.lost_history()).collect();
+    Ok(Salvaged { machine, lost_ranges })
 }

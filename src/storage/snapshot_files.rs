@@ -130,7 +130,26 @@ pub fn read_info(
     cluster: ClusterId,
     file: File,
 ) -> Result<(Base, Option<Arc<Root>>), SnapshotFileError> {
-    read_info_once(disk, cluster, file).or_else(|_| read_info_once(disk, cluster, file))
+    read_info_once(disk, cluster, file).or_else(|_| read_info_once(disk, cluster, file)).or_else(|error| {
+        let is_damaged = !matches!(error, SnapshotFileError::UnsupportedVersion { .. });
+        let (base, root) = is_damaged.then(|| read_intact_half(disk, cluster, file)).flatten().ok_or(error)?;
+        tracing::warn!("{file} is damaged, but one of its two copies is intact; check the disk");
+        Ok((base, Some(Arc::new(root))))
+    })
+}
+
+fn read_intact_half(disk: &mut impl BlockingDisk, cluster: ClusterId, file: File) -> Option<(Base, Root)> {
+    let files = disk.files().ok()?;
+    let half_len = files.iter().find(|(name, len)| *name == file && len.is_multiple_of(2 * PAGE as u64))?.1 / 2;
+    [0, half_len].into_iter().find_map(|offset| {
+        let mut read = |len| {
+            let mut bytes = BlockMut::zeroed(len);
+            disk.read(file, offset, bytes.bytes_mut()).ok().map(|()| bytes)
+        };
+        Root::peek_len(read(PAGE)?.bytes())?; // The file may be a large snapshot.
+        Root::decode_half(cluster, read(half_len as usize)?.bytes())
+            .filter(|(base, _)| Some(base.index) == file.snapshot_index())
+    })
 }
 
 fn read_info_once(

@@ -248,9 +248,9 @@ impl Storage {
         }
     }
 
-    /// A local checkpoint must wait while another state is received or loaded.
+    /// A local checkpoint must wait while another state is received or loaded, and while the history is incomplete.
     fn can_checkpoint(&self) -> bool {
-        self.load.is_none() && !self.receiver.is_receiving()
+        self.load.is_none() && !self.receiver.is_receiving() && !self.checkpointer.schedule.progress.has_lost_history
     }
 
     /// Returns the time at which a component has more work.
@@ -343,6 +343,8 @@ impl Storage {
         let cx = &mut self.cx;
         let (state, checkpoint) = loaded.map(|loaded| (Box::new(loaded.state), (loaded.index, loaded.root))).unzip();
         self.checkpointer.on_loaded(cx, checkpoint);
+        self.checkpointer.schedule.progress.has_lost_history =
+            state.as_ref().is_some_and(|state| state.machine.lost_history().is_some());
         self.pager = Pager::default();
         if state.as_ref().is_some_and(|state| state.machine.evicted_count() > 0) {
             self.pager.preload_at(cx.now.plus(cx.config.limits.preload_delay));

@@ -91,6 +91,8 @@ pub struct VolumeStats {
     pub command_offset: Counter,
     /// 1 while the apply stage waits, because memory is used up and no checkpoint can free any.
     pub is_out_of_memory: Counter,
+    /// 1 while the node exceeds its memory budget although it has evicted all that it can.
+    pub is_memory_full: Counter,
     pub checkpoints: CheckpointCounters,
     pub checkpoint_times: Arc<Buckets>,
     /// The bytes of all batches that this process has applied.

@@ -11,7 +11,7 @@
 //! `QUORATE_SECONDS` sets the duration, `QUORATE_VALUES_MIB` sets the total size of the values stored in etcd, and `QUORATE_CASE`
 //! selects attacks by name.
 
-mod payloads;
+pub mod payloads;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -105,6 +105,36 @@ fn a_single_node_serves_all_other_keys() {
     verify_backup(&server);
 }
 
+/// In the second round, the log has a compaction that needs the lost block.
+#[test]
+fn a_single_node_serves_all_keys_without_their_history() {
+    let dir = temp_dir();
+    let mut server = start_server(&dir);
+    for has_compaction in [false, true] {
+        write_values(&mut server.client(), 21, VALUE_BYTES);
+        let revision = server.client().put(&key(20), b"new").unwrap();
+        save_state(&server);
+        if has_compaction {
+            server.client().compact(revision).unwrap();
+        }
+        server.client().put(b"later", b"").unwrap();
+        restart_with_damage(&mut server, &[20]);
+        if !has_compaction {
+            server.await_ready();
+            assert!(missing_keys(&server).is_empty());
+            let mut client = server.client();
+            client.put(&key(20), b"newer").unwrap();
+            let old_range = Range { key: key(20), revision: revision - 1, ..Range::default() };
+            assert_contains(&client.range(old_range).unwrap_err().to_string(), &["are lost"]);
+            assert_eq!(client.compact(revision).err(), Some(Error::Rejected(Status::Lost)));
+        }
+        drop_lost(&server, if has_compaction { "All writes wait" } else { "the old versions" });
+        server.await_ready();
+        assert!(missing_keys(&server).is_empty());
+        verify_backup(&server);
+    }
+}
+
 #[test]
 fn the_expiry_of_a_lost_key_waits_for_the_drop() {
     let dir = temp_dir();
@@ -220,7 +250,7 @@ fn salvage_saves_what_is_readable() {
     client.put(b"later", b"kept").unwrap();
     server.kill();
     // The value of key 20 is in the history.
-    for (damaged_key, finding) in [(10, "lost: the keys in"), (20, "lost: the history")] {
+    for (damaged_key, finding) in [(10, "lost: the keys in"), (20, "lost: the old versions")] {
         damage_values(&server, &[damaged_key]);
         let backup = dir.join(format!("backup-{damaged_key}"));
         let output = run(&mut quorate(&["salvage", path_str(&server.data), "--to", path_str(&backup)]));

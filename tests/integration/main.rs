@@ -18,6 +18,7 @@ mod faults;
 mod high_latency;
 mod invalid_data;
 mod key_commands;
+mod limits;
 mod lost_keys;
 mod old_releases;
 mod operator;

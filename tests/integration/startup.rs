@@ -15,7 +15,7 @@ fn serve_command(data: &Path, extra_args: &[&str]) -> Command {
     Server::new(data).command(&[&["serve"], extra_args].concat())
 }
 
-fn with_limit(mut command: Command, resource: Resource, limit: u64) -> Command {
+pub fn with_limit(mut command: Command, resource: Resource, limit: u64) -> Command {
     // SAFETY: the closure makes one system call and does not allocate, so it may run between fork and exec.
     unsafe {
         command.pre_exec(move || Ok(setrlimit(resource, Rlimit { current: Some(limit), maximum: Some(limit) })?))
@@ -145,9 +145,9 @@ fn other_sockets_leave_descriptors_for_new_clients() {
     let mut server = Server::cluster(tmp.path(), 1).remove(0);
     server.launcher = Box::new(|| with_limit(quorate(&[]), Resource::Nofile, 1024));
     let datacenters = format!("dc2={}", silent_datacenter.local_addr().unwrap());
-    server.listen("consul").set("consul-datacenters", datacenters).start();
+    server.listen("consul").listen("etcd").set("consul-datacenters", datacenters).start();
     let mut streams = Vec::new();
-    for (listener, count) in [("admin", 128), ("peer", 64), ("consul", 400)] {
+    for (listener, count) in [("admin", 128), ("peer", 64), ("consul", 100), ("etcd", 500)] {
         for _ in 0..count {
             let mut stream = TcpStream::connect(server.address(listener)).unwrap();
             if listener == "consul" {

@@ -12,7 +12,7 @@ use quorate_base::Rng;
 use quorate_client::Client;
 use quorate_realms::kv::ops::{Delete, HistoryQuery};
 use serde_json::json;
-use testkit::{Cluster, Node, Server, env_or, poll_until, put_op, quorate, temp_dir, wait_for_ok};
+use testkit::{Cluster, Node, Server, env_or, poll_until, put_op, quorate, temp_dir, wait_for_ok, wait_until};
 
 use crate::checkpoints::checkpoint_counter;
 use crate::storage::{directory_mb, recycle_log, value};
@@ -60,7 +60,7 @@ fn members_recover_from_rounds_of_random_damage() {
             assert!(record.unwrap().value == value(*key, LEAF_VALUE_BYTES), "key {key}");
         }
     };
-    let (mut damaged_count, mut repaired_count, mut received_bytes) = (0, 0, 0);
+    let (mut damaged_count, mut repaired_count, mut repair_bytes, mut received_bytes) = (0, 0, 0, 0);
     for round in 0..rounds {
         let (is_stopped, nodes) = (round % 2 == 0, cluster.nodes());
         if is_stopped {
@@ -77,6 +77,7 @@ fn members_recover_from_rounds_of_random_damage() {
             // The counters begin at zero after each restart.
             if !is_stopped {
                 repaired_count += checkpoint_counter(&node, "repaired_leaves");
+                repair_bytes += checkpoint_counter(&node, "repair_bytes");
                 received_bytes += checkpoint_counter(&node, "received_bytes");
             }
         }
@@ -85,7 +86,7 @@ fn members_recover_from_rounds_of_random_damage() {
     cluster.assert_equal_states();
     let figures = json!({
         "state_mb": state_mb, "rounds": rounds, "flipped_bits": damaged_count,
-        "repaired_leaves": repaired_count, "checkpoint_bytes_received": received_bytes,
+        "repaired_leaves": repaired_count, "repair_bytes": repair_bytes, "checkpoint_bytes_received": received_bytes,
     });
     println!("{figures}");
     assert!(repaired_count > 0 && received_bytes == 0);
@@ -103,7 +104,7 @@ fn deleting_a_million_evicted_values_keeps_the_budget() {
         let [key, end] = [first, first + 10_000].map(|key| key.to_be_bytes().to_vec());
         client.delete_range(Delete { key, end, ..Delete::default() }).unwrap();
     }
-    // The history may exceed its limit now. The node then rejects new data until it has compacted enough.
+    // The history may exceed its limit now. The node then rejects new data until a compaction runs.
     let start = Instant::now();
     let revision = wait_for_ok("a put succeeds", || client.put(b"other", b""));
     let put_ms = start.elapsed().as_millis();
@@ -130,4 +131,44 @@ fn watches_keep_the_budget() {
     let peak_mib = server.memory_kib("VmHWM") >> 10;
     println!("{}", json!({ "budget_mib": 160, "peak_mib": peak_mib, "accepted_watches": accepted_count }));
     assert!(peak_mib <= 184);
+}
+
+/// Fills three disks, overwrites random keys while a member is down, and lets that member fetch the state.
+#[test]
+#[ignore = "manual: needs an optimised server"]
+fn the_state_takes_two_fifths_of_the_disk() {
+    const LIMIT_MB: u64 = 1_000;
+    let cluster = Cluster::start_with(quorate(&[]), &["--disk", &(3 * LIMIT_MB * 1_000_000).to_string()]);
+    let (mut client, nodes, mut rng) = (cluster.node(cluster.leader()).client(), cluster.nodes(), Rng::new(1));
+    let (mut peak_mb, mut key_count) = (0, 0);
+    let mut measure = || peak_mb = nodes.iter().map(directory_mb).fold(peak_mb, u64::max);
+    let put = |key: u32| put_op(key.to_be_bytes(), value(key, 1024));
+    while client.put(b"probe", b"").is_ok() {
+        _ = client.batch(&Vec::from_iter((key_count..key_count + 100).map(put)));
+        key_count += 100;
+        measure();
+    }
+    let disk_status = cluster.node(1).status()["disk"].clone();
+    let kept_count = key_count / 10 * 9;
+    client.delete_range(Delete { key: kept_count.to_be_bytes().into(), end: vec![0], ..Delete::default() }).unwrap();
+    wait_for_ok("writes resume", || client.put(b"probe", b""));
+    let follower = cluster.follower();
+    for round in 0..4_000 {
+        if round == 2_000 {
+            cluster.kill(&[follower]);
+        }
+        _ = client.batch(&Vec::from_iter((0..100).map(|_| put(rng.below(kept_count.into()) as u32))));
+        measure();
+    }
+    let last_index = cluster.node(cluster.leader()).status()["last"].as_u64();
+    cluster.restart_with(follower, &[]);
+    wait_until("the member catches up", || {
+        measure();
+        cluster.node(follower).status()["applied"].as_u64() >= last_index
+    });
+    println!(
+        "{}",
+        json!({ "limit_mb": LIMIT_MB, "keys": key_count, "disk": disk_status, "peak_directory_mb": peak_mb })
+    );
+    assert!(peak_mb <= LIMIT_MB);
 }

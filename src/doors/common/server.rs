@@ -116,6 +116,10 @@ pub struct Host {
     pub mover: Option<Arc<MoverChannels>>,
     /// Limits the memory of the requests that this node forwards to other systems.
     pub forward_budget: crate::Budget,
+    /// The number of forwarded requests that `probe` can run at once, if it is limited.
+    pub forward_threads: Option<usize>,
+    /// The same for health checks.
+    pub check_threads: Option<usize>,
 }
 
 /// The node's current state, passed to `Server::observe`.

@@ -55,6 +55,8 @@ pub struct Config {
     pub connection_counts: Arc<ConnectionCounts>,
     /// The callbacks into the running process. Without them, no probes run and `/v1/agent/leave` fails.
     pub hooks: Option<ProcessHooks>,
+    /// See `Host::check_threads`.
+    pub check_threads: Option<usize>,
 }
 
 /// Callbacks for I/O and process control, which the door cannot perform itself.

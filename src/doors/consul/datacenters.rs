@@ -25,7 +25,7 @@ const POLL_INTERVAL: Nanos = Nanos(2_000_000_000);
 /// The maximum number of calls that one door may run concurrently.
 const CALLS_MAX: usize = 1024;
 const RESPONSE_MAX: usize = 16 << 20;
-/// The bytes of memory that are charged for each byte of a response that is passed on unchanged.
+/// The bytes of memory that are charged for each byte of a request or response that is passed on unchanged.
 const RAW_MEMORY_FACTOR: usize = 2;
 /// The bytes of memory that are charged for each byte of a response that is parsed as JSON. This is an estimate.
 const JSON_MEMORY_FACTOR: usize = 16;
@@ -35,7 +35,7 @@ pub struct Datacenters {
     pub local_name: String,
     remotes: Vec<Arc<RemoteDatacenter>>,
     pub probe: Option<fn(Probe)>,
-    /// Limits the memory for responses. A call fails if its response does not fit.
+    /// Limits the memory for requests and responses. A call fails if they do not fit.
     pub budget: Budget,
     slots: SlotPool<CALLS_MAX>,
 }
@@ -155,6 +155,13 @@ impl Datacenters {
         Ok(Datacenters { local_name, remotes: remotes.into_iter().map(Arc::new).collect(), ..Datacenters::default() })
     }
 
+    /// Lets the calls use the node's threads and memory.
+    pub fn attach(&mut self, host: &quorate_door::Host) {
+        self.probe = Some(host.probe);
+        self.budget = host.forward_budget.clone();
+        self.slots.limit = host.forward_threads;
+    }
+
     /// The names of the remote datacenters, in configuration order.
     pub fn remote_names(&self) -> impl Iterator<Item = &str> {
         self.remotes.iter().map(|remote| &*remote.name)
@@ -182,7 +189,11 @@ impl Datacenters {
     pub fn start(&self, calls: CallPlan, token: &str, client_ip: IpAddr, now: Nanos) -> CallHandle {
         let handle = CallHandle { response: Arc::default(), started_at: now };
         let accounts = [token, &client_ip.to_canonical().to_string()].map(|name| hash64(name.as_bytes()));
-        if let Some((probe, _slot)) = self.probe.zip(self.slots.try_acquire(accounts)) {
+        let (request_bytes, mut request_charge) =
+            (calls.queue.iter().map(|call| call.bytes.len()).sum::<usize>(), self.budget.charge());
+        if let Some((probe, _slot)) = self.probe.zip(self.slots.try_acquire(accounts))
+            && request_charge.grow_to(RAW_MEMORY_FACTOR * request_bytes)
+        {
             let response = Arc::downgrade(&handle.response);
             let runner = CallRunner {
                 calls,
@@ -192,6 +203,7 @@ impl Datacenters {
                 input: Vec::new(),
                 charge: self.budget.charge(),
                 response,
+                _request_charge: request_charge,
                 _slot,
             };
             let policy = AddressPolicy { allows_all: true, ..AddressPolicy::default() };
@@ -212,6 +224,7 @@ struct CallRunner {
     input: Vec<u8>,
     charge: Charge,
     response: Weak<Mutex<Option<RemoteResponse>>>,
+    _request_charge: Charge,
     _slot: Slot,
 }
 

@@ -11,6 +11,7 @@ pub const OUTPUT_MAX: usize = 4096;
 
 /// The maximum size of the headers that a check sends, in bytes.
 const HEADERS_MAX: usize = 64 << 10;
+const HEADER_LINES_MAX: usize = 64;
 
 /// The shortest interval between probes, in nanoseconds.
 const INTERVAL_MIN_NS: u64 = 1_000_000_000;
@@ -51,12 +52,13 @@ fn is_set(value: &Value) -> bool {
     }
 }
 
-/// Whether the HTTP headers of a check fit into `HEADERS_MAX` bytes. A header's name counts once for each of its values.
+/// Whether the HTTP headers of a check are within their limits. A header's name counts once for each of its values.
 pub fn headers_fit(headers: &Value) -> bool {
     let line_lengths = headers.as_object().into_iter().flatten().flat_map(|(name, values)| {
         values.as_array().into_iter().flatten().map(|value| name.len() + value.as_str().map_or(0, str::len) + 4)
     });
-    line_lengths.sum::<usize>() <= HEADERS_MAX
+    let (count, bytes) = line_lengths.fold((0, 0), |(count, bytes), len| (count + 1, bytes + len));
+    count <= HEADER_LINES_MAX && bytes <= HEADERS_MAX
 }
 
 /// The client that registers a check.
@@ -91,7 +93,7 @@ impl CheckDefinition {
             _ if read_number("FailuresBeforeWarning") > read_number("FailuresBeforeCritical") => {
                 "FailuresBeforeWarning can't be higher than FailuresBeforeCritical"
             }
-            _ if !headers_fit(schema::get(object, "Header")) => "Header may have at most 64 KiB",
+            _ if !headers_fit(schema::get(object, "Header")) => "Header may have at most 64 KiB and 64 values",
             _ => "",
         };
         if !error.is_empty() {

@@ -7,7 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 /// accounts together hold fewer slots than remain free, so no account can hold more than half of the pool. The last eighth of the
 /// pool is reserved for requests whose accounts hold no slot.
 #[derive(Clone, Debug, Default)]
-pub struct SlotPool<const SLOTS: usize>(Arc<Mutex<Usage>>);
+pub struct SlotPool<const SLOTS: usize> {
+    usage: Arc<Mutex<Usage>>,
+    /// Reduces the size below `SLOTS`, if the process may have only few threads or files.
+    pub limit: Option<usize>,
+}
 
 #[derive(Debug, Default)]
 struct Usage {
@@ -29,18 +33,18 @@ fn lock(usage: &Mutex<Usage>) -> MutexGuard<'_, Usage> {
 
 impl<const SLOTS: usize> SlotPool<SLOTS> {
     pub fn try_acquire(&self, accounts: [u64; 2]) -> Option<Slot> {
-        let mut usage = lock(&self.0);
+        let (mut usage, size) = (lock(&self.usage), self.limit.unwrap_or(SLOTS).min(SLOTS));
         let held_slot_count: usize =
             usage.counts.iter().zip(&accounts).filter_map(|(counts, account)| counts.get(account)).sum();
-        let reserve = if held_slot_count == 0 { 0 } else { SLOTS / 8 };
-        if usage.total + held_slot_count + reserve >= SLOTS {
+        let reserve = if held_slot_count == 0 { 0 } else { size / 8 };
+        if usage.total + held_slot_count + reserve >= size {
             return None;
         }
         usage.total += 1;
         for (counts, account) in usage.counts.iter_mut().zip(accounts) {
             *counts.entry(account).or_default() += 1;
         }
-        Some(Slot { usage: self.0.clone(), accounts })
+        Some(Slot { usage: self.usage.clone(), accounts })
     }
 }
 
@@ -70,6 +74,6 @@ mod tests {
         assert!(pool.try_acquire([30; 2]).is_some());
         drop(slots);
         assert_eq!(take_all(1000).len(), 256);
-        assert!(lock(&pool.0).counts.iter().all(BTreeMap::is_empty));
+        assert!(lock(&pool.usage).counts.iter().all(BTreeMap::is_empty));
     }
 }

@@ -311,6 +311,7 @@ impl Maintainer {
                 AddressPolicy { allows_all: tracker.plan.is_local && is_local, nets: config.probe_networks.clone() };
             let result_key = key.clone();
             let on_done = move |status, output| inbox.push(ProbeResult { key: result_key, number, status, output });
+            self.probe_slots.limit = config.check_threads;
             match tracker.start(&self.probe_slots, now, number, policy, on_done) {
                 Some(probe) => (hooks.probe)(probe),
                 None => _ = self.probe_queue.insert((tracker.next_probe_at, key)),

@@ -133,8 +133,8 @@ impl quorate_door::Server for Server {
         let Host { stop, reload, probe, wall_ms, read_file, .. } = *host;
         let hooks = Some(ProcessHooks { stop, reload, probe, wall_ms, read_file });
         let mut config = Config { seed: (host.random)(), hooks, ..config.clone() };
-        config.datacenters.probe = Some(host.probe);
-        config.datacenters.budget = host.forward_budget.clone();
+        config.datacenters.attach(host);
+        config.check_threads = host.check_threads;
         let seed = config.secrets.seed.as_chunks_mut::<8>().0;
         seed.iter_mut().for_each(|word| *word = (host.random)().to_le_bytes());
         if let Some(path) = &config.management_token_file {

@@ -82,19 +82,23 @@ pub fn class_of(opcode: i32) -> RequestClass {
 }
 
 /// Whether a change sets an ACL that exceeds the size limit. The size depends on the client's `ids`, to which an `auth` entry
-/// expands.
-fn has_oversized_acl(change: &Change<'_>, ids: AuthIds<'_>) -> bool {
+/// expands. It is subtracted from the request's `remaining_bytes`.
+fn has_oversized_acl(change: &Change<'_>, ids: AuthIds<'_>, remaining_bytes: &mut usize) -> bool {
     let acl = match change {
         Change::Create(create) => create.acl,
         Change::SetAcl(set) => set.acl,
         _ => None,
     };
-    acl.is_some_and(|acl| !acl::is_within_limit(acl, ids))
+    let len = acl.map_or(Some(0), |acl| acl::expanded_len(acl, ids)).filter(|len| len <= remaining_bytes);
+    *remaining_bytes -= len.unwrap_or(0);
+    len.is_none()
 }
 
 /// Validates a request's record against its opcode, and classifies the request.
 pub fn classify(opcode: i32, record: &[u8], ids: AuthIds<'_>) -> Result<RequestKind, DecodeError> {
     let mut reader = Reader::new(record);
+    // ACLs are never evicted, so a small request must not expand to many large ones.
+    let mut acl_bytes = 2048 + 8 * record.len();
     match opcode {
         op::PING => return Ok(RequestKind::Ping),
         op::AUTH => return Ok(RequestKind::Auth),
@@ -114,7 +118,7 @@ pub fn classify(opcode: i32, record: &[u8], ids: AuthIds<'_>) -> Result<RequestK
         | op::SET_DATA
         | op::SET_ACL
         | op::CHECK_NOT_EXISTS..=op::TRY_REMOVE => match Change::read(opcode, &mut reader)? {
-            Some(change) if has_oversized_acl(&change, ids) => return Ok(RequestKind::AclTooLong),
+            Some(change) if has_oversized_acl(&change, ids, &mut acl_bytes) => return Ok(RequestKind::AclTooLong),
             Some(change) if scans_subtree(&change) => return Ok(RequestKind::Scan),
             _ => {}
         },
@@ -129,7 +133,7 @@ pub fn classify(opcode: i32, record: &[u8], ids: AuthIds<'_>) -> Result<RequestK
             for part in MultiOps::new(record) {
                 match part? {
                     MultiOp::Change(change) => {
-                        is_acl_too_long |= has_oversized_acl(&change, ids);
+                        is_acl_too_long |= has_oversized_acl(&change, ids, &mut acl_bytes);
                         has_scan |= scans_subtree(&change);
                     }
                     _ => has_reads = true,

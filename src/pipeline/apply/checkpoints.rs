@@ -105,7 +105,7 @@ impl Apply {
         self.measure_state();
     }
 
-    fn measure_state(&mut self) {
+    pub(super) fn measure_state(&mut self) {
         let (mut dirty, CheckpointConfig { limits, volume, .. }) =
             (self.machine.dirty_stats(), &self.checkpoint_config);
         volume.checkpoints.changed_leaves.set(dirty.leaves);
@@ -124,6 +124,7 @@ impl Apply {
             is_memory_low: !limits.fits_in_memory(self.machine.size().1)
                 || (limits.memory_used)() > limits.memory_budget / 8 * 7,
             has_replayed: self.has_replayed(),
+            has_lost_history: history.last_lost_block().is_some(),
         };
         self.checkpoints.is_progress_unsent = true;
     }
@@ -155,7 +156,8 @@ impl Apply {
     pub(super) fn is_write_stalled(&self) -> bool {
         let Checkpoints { progress, dirty_limit, begin_after, awaits_continue, .. } = &self.checkpoints;
         let is_over_limit = progress.is_memory_low && dirty_limit.is_some_and(|limit| progress.dirty.bytes >= limit);
-        let is_over_limit = is_over_limit || self.is_out_of_memory();
+        // Without its history, the node can write no checkpoint until it has reached the drop.
+        let is_over_limit = is_over_limit || self.is_out_of_memory() && self.losses.drops.is_empty();
         // A checkpoint that cannot begin yet needs the next batch.
         *awaits_continue || is_over_limit && begin_after.is_none() && self.is_between_batches()
     }

@@ -67,7 +67,9 @@ impl Apply {
             return;
         }
         *next_report_at = self.now.plus(REPORT_INTERVAL);
-        let ranges = Vec::from_iter(leaves.iter().flatten().filter_map(|leaf| self.machine.lost_range(leaf)));
+        let ranges = Vec::from_iter(
+            leaves.iter().flatten().filter_map(|leaf| self.machine.lost_range(leaf)).chain(self.machine.lost_history()),
+        );
         let losses = ranges.iter().map(|range| self.machine.describe_loss(range.clone(), &report.losses)).collect();
         let new_report = LossReport { losses, blocked_command };
         if new_report == *report {
@@ -89,7 +91,7 @@ impl Apply {
     pub(super) fn may_apply_next(&mut self) -> Result<bool, ApplyError> {
         let (position, are_drops_done) = (self.position(), self.execute_drops()?);
         let Losses { leaves, interrupted_command, is_holding, .. } = &mut self.losses;
-        let is_intact = leaves.as_ref().is_some_and(Vec::is_empty);
+        let is_intact = leaves.as_ref().is_some_and(Vec::is_empty) && self.machine.lost_history().is_none();
         interrupted_command.take_if(|command| *command < position || *command == position && is_intact);
         *is_holding = !are_drops_done || *interrupted_command == Some(position);
         Ok(!*is_holding)
@@ -119,7 +121,16 @@ impl Apply {
         }
         ranges.iter().for_each(|range| tracing::warn!(index = %position.index, "an operator has dropped {range}"));
         self.losses.next_report_at = Nanos(0);
+        self.measure_state();
         Ok(true)
+    }
+
+    /// Restarts the node if the state needs this block. The next process tries its other checkpoints before it reports a loss.
+    pub(super) fn on_history_block_lost(&mut self, first_entry: u64) {
+        let history = self.machine.history();
+        if self.is_serving() && history.evicted_run_len(first_entry).is_some() && history.last_lost_block().is_none() {
+            self.halt(self.restart(None));
+        }
     }
 
     /// Restarts the node. If that returns, the stage must halt with the returned error.

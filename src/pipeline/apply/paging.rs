@@ -265,9 +265,21 @@ impl Apply {
         has_more_work
     }
 
+    /// Whether the data that cannot be evicted exceeds the budget. The two thresholds keep the result from flapping.
+    fn is_memory_full(&self) -> bool {
+        let CheckpointConfig { limits, volume, .. } = &self.checkpoint_config;
+        match volume.is_memory_full.read() {
+            _ if limits.memory_budget == 0 => false,
+            0 => self.paging.remaining_sweeps == 0 && limits.excess_bytes() > limits.memory_budget / 8,
+            _ => limits.excess_bytes() > limits.memory_budget / 16,
+        }
+    }
+
     fn update_paging_status(&mut self) {
         let (volume, evicted_count) = (&self.checkpoint_config.volume, self.machine.evicted_count());
-        self.paging.is_active = evicted_count > 0 || self.checkpoints.progress.is_memory_low;
+        self.paging.is_active =
+            evicted_count > 0 || self.checkpoints.progress.is_memory_low || self.machine.history().evicted_bytes() > 0;
+        volume.is_memory_full.set(self.is_memory_full().into());
         volume.checkpoints.disk_only_leaves.set(evicted_count);
         volume.checkpoints.disk_only_history_bytes.set(self.machine.history().evicted_bytes());
         volume.checkpoints.memory_used_bytes.set((self.checkpoint_config.limits.memory_used)());

@@ -77,6 +77,7 @@ impl Apply {
                 self.send_to_storage(StateEvent::Marked(offsets));
             }
             StateRequest::RepairOverdue(offset) => self.on_repair_overdue(offset),
+            StateRequest::HistoryBlockLost(first_entry) => self.on_history_block_lost(first_entry),
             StateRequest::Restart => self.halt(self.restart(None)),
             StateRequest::Lost(leaves) => self.set_lost_leaves(Some(leaves)),
             StateRequest::Find(id, _) if self.is_stateless || self.is_paused && self.applied.0 == 0 => {

@@ -4,9 +4,11 @@
 use std::sync::Arc;
 
 use quorate_base::Nanos;
+use quorate_journal::DiskSpace;
+use quorate_journal::message::StoreIn;
 use quorate_storage::volume::VolumeStats;
 
-use super::Order;
+use super::{Order, OrderLimits};
 use crate::message::{ApplyIn, DiskStatus};
 
 /// Compares the size of the state with the disk space of this node and, on the leader, of a majority.
@@ -24,6 +26,8 @@ pub struct SpaceMonitor {
     leadership_transfer_at: Nanos,
     /// The estimated size of a snapshot of the state, in bytes.
     pub state_size: u64,
+    /// The number of segment files that the log has given up to make room for the state.
+    pub ceded_segments: u32,
     /// Leader only: the largest state that a majority of the nodes can store.
     quorum_capacity: u64,
     /// Leader only: whether commands that add data are rejected.
@@ -65,9 +69,13 @@ impl SpaceMonitor {
     }
 
     /// The bytes of state that this disk can hold. The result is 0 only if a write has run out of space, in which case only
-    /// another write can show whether space is available again. Otherwise the result is at least 1.
+    /// another write can show whether space is available again. It is 1 if the memory is full.
     pub fn capacity(&self) -> u64 {
-        if self.is_disk_full() { 0 } else { self.volume.state_max().max(1) }
+        match self.volume.is_memory_full.read() | self.volume.is_out_of_memory.read() {
+            _ if self.is_disk_full() => 0,
+            0 => self.volume.state_max().max(2),
+            _ => 1,
+        }
     }
 
     /// How long to wait after a snapshot has run out of space. The delay is several times the estimated duration of a snapshot.
@@ -84,14 +92,19 @@ impl SpaceMonitor {
         let rejects_writes = capacity == 0 || self.state_size > limit;
         if rejects_writes != self.rejects_writes {
             self.rejects_writes = rejects_writes;
-            let (state_size, capacity) = (self.state_size >> 20, capacity >> 20);
-            if rejects_writes {
+            if rejects_writes && capacity == 1 {
+                tracing::warn!(
+                    "no majority of the nodes has memory for more data: requests that add data are rejected; compact the history, \
+                     delete leases, services or keys, or raise --memory"
+                );
+            } else if rejects_writes {
+                let (state_size, capacity) = (self.state_size >> 20, capacity >> 20);
                 tracing::warn!(
                     "no majority of the nodes has disk space for more data (the state takes {state_size} MiB, they have space \
                      for {capacity}): requests that add data are rejected; delete data, or give the nodes more space (--disk)"
                 );
             } else {
-                tracing::info!("there is disk space again: writes are accepted");
+                tracing::info!("there is space again: writes are accepted");
             }
         }
         std::mem::replace(&mut self.quorum_capacity, capacity) != capacity
@@ -99,12 +112,25 @@ impl SpaceMonitor {
 }
 
 impl Order {
+    /// Adapts the size of the log to the space that the state leaves.
+    pub(super) fn fit_log(&mut self) {
+        let disk_limit @ 1.. = self.disk_space.volume.disk_limit.read() else { return };
+        let params = DiskSpace::fit_log(disk_limit, &self.limits.log_params, self.disk_space.state_size);
+        let ceded_segments = self.limits.log_params.files_max() - params.files_max();
+        if std::mem::replace(&mut self.disk_space.ceded_segments, ceded_segments) != ceded_segments {
+            let OrderLimits { snapshot_bytes_max, retained_bytes, transfer_retained_bytes, .. } =
+                OrderLimits::from_params(&params);
+            self.limits = OrderLimits { snapshot_bytes_max, retained_bytes, transfer_retained_bytes, ..self.limits };
+            self.send_to_store(StoreIn::LimitFiles(params.files_max()));
+        }
+    }
+
     /// Compares the size of the state with what a majority can store. The leader calls this every few milliseconds.
     pub(super) fn check_capacity(&mut self, now: Nanos) {
         let capacity = self.replica.quorum_capacity(now);
-        // Do not report a capacity of 0 or 1, which means that the disks are full. Other programs may fill a disk temporarily,
-        // and that must not make the apply stage discard history.
-        if self.disk_space.update_quorum_capacity(capacity) && capacity > 1 {
+        // Do not report a capacity below 3, which means that the disks or the memory are full. That may be temporary,
+        // and must not make the apply stage discard history.
+        if self.disk_space.update_quorum_capacity(capacity) && capacity > 2 {
             self.send_to_apply(ApplyIn::QuorumCapacity(capacity));
         }
     }

@@ -156,6 +156,7 @@ impl Order {
         if now >= self.next_check_at {
             self.next_check_at = now.plus(Nanos::from_millis(10));
             self.publish_peer_counts();
+            self.fit_log();
             if self.replica.is_leader() {
                 self.check_capacity(now);
                 if self.disk_space.is_transfer_due(now) && !self.snapshots.is_requested {
@@ -177,11 +178,12 @@ impl Order {
         // When the log is full, retain nothing for lagging members. They must fetch a snapshot instead.
         let OrderLimits { retained_batches, retained_bytes, .. } = self.limits;
         let retained_bytes = retained_bytes.min(RETAINED_BYTES_MAX);
-        let retained_batches = if self.disk_space.is_log_full || self.reclaimer.is_active {
-            0
-        } else {
-            self.replica.log().tail_len_within(retained_batches, retained_bytes)
-        };
+        let retained_batches =
+            if self.disk_space.is_log_full || self.reclaimer.is_active || self.disk_space.ceded_segments > 0 {
+                0
+            } else {
+                self.replica.log().tail_len_within(retained_batches, retained_bytes)
+            };
         // Compact the log by moving its base to a newer checkpoint.
         if !self.snapshots.is_rebasing()
             && let Some(base) = self.replica.next_base(retained_batches, !self.disk_space.is_log_full)

@@ -77,14 +77,16 @@ impl Store {
         }
     }
 
-    /// Starts removing the next unused segment file, if that was requested.
+    /// Starts removing the next unused segment file, if that was requested or the log has too many.
     pub(super) fn reclaim(&mut self, disk: &mut impl Disk) {
         // A checkpoint's pacer counts on the free segments.
-        let is_busy = self.space.is_resizing || self.pacer.is_some() || !self.superblock.is_idle();
-        if self.space.is_reclaiming && !is_busy {
+        let is_requested = self.space.is_reclaiming && self.pacer.is_none();
+        let has_surplus = self.log.next_file() > self.log.params().files_max();
+        if (is_requested || has_surplus) && !self.space.is_resizing && self.superblock.is_idle() {
             // On a full file system, the log might not get a segment back.
-            self.space.is_reclaiming = !self.is_growth_blocked() && !self.is_closing && self.log.shrink();
-            if self.space.is_reclaiming {
+            let has_shrunk = !self.is_growth_blocked() && !self.is_closing && self.log.shrink();
+            self.space.is_reclaiming &= has_shrunk;
+            if has_shrunk {
                 self.space.is_resizing = true;
                 self.superblock.set_file_count(self.log.next_file(), &self.log, &mut self.ops, disk);
             }

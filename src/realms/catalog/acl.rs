@@ -166,10 +166,7 @@ impl Catalog {
     }
 
     pub(super) fn bootstrap(&mut self, reset_index: u64, id: Id, token: Grant<'_>) -> OpOutcome {
-        let bootstrap_index = self.state.topic_index(Topic::Bootstrap);
-        if bootstrap_index != reset_index {
-            return Err(format!("Permission denied: ACL bootstrap no longer allowed (reset index: {bootstrap_index})"));
-        }
+        self.state.check_bootstrap(reset_index)?;
         let succeeded = self.apply_acl_op(Verb::Cas, AclKind::Token, id, token)?;
         if succeeded {
             self.mark_changed(Topic::Bootstrap);

@@ -141,7 +141,8 @@ impl State {
             if has_changed && !matches!(op, Op::Key(..)) {
                 continue;
             }
-            match (self.authorize(&authorizer, &op).and_then(|()| self.authorize_stored_name(&authorizer, &op)), op) {
+            let result = self.authorize(&authorizer, &op).and_then(|()| self.authorize_stored_name(&authorizer, &op));
+            match (result.and_then(|()| self.authorize_logging(&authorizer, &op, flags)), op) {
                 (Err(error), _) => {
                     ops::put_error(&mut errors, op_index, &error);
                     if flags & ops::FLAG_TXN == 0 {
@@ -154,6 +155,29 @@ impl State {
             }
         }
         errors
+    }
+
+    /// Checks the operations that the realm permits to all callers, so that a client without permissions cannot fill the log.
+    fn authorize_logging(&self, authorizer: &Authorizer<'_>, op: &Op<'_>, flags: u8) -> Result<(), String> {
+        match *op {
+            Op::Node(Verb::Set, node) if flags & ops::FLAG_TXN != 0 => {
+                authorizer.require(Resource::Node, Access::ToWrite, self.stored_name(node.name).as_bytes())
+            }
+            Op::Query(verb, _, query) if verb != Verb::Delete && query.name.is_empty() && query.is_template == 0 => {
+                let node =
+                    query.session.try_into().ok().and_then(|id| self.session(&id)).map_or("", |session| session.node);
+                authorizer.require(Resource::Session, Access::ToWrite, node.as_bytes())
+            }
+            Op::Bootstrap(reset_index, ..) => self.check_bootstrap(reset_index),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn check_bootstrap(&self, reset_index: u64) -> Result<(), String> {
+        match self.topic_index(super::topics::Topic::Bootstrap) {
+            index if index == reset_index => Ok(()),
+            index => Err(format!("Permission denied: ACL bootstrap no longer allowed (reset index: {index})")),
+        }
     }
 
     /// Whether all operations of a `WRITE` change nothing and therefore need no permission. Such a command need not be logged.

@@ -60,7 +60,7 @@ impl Kv {
     }
 
     /// Once the history has reached three quarters of its allowed size, returns the revision in the middle of the retained
-    /// revisions. Compacting to it drops the older half.
+    /// revisions. Compacting to it drops the older half. A history far above that size loses more.
     fn budget_compaction_target(&self) -> Option<u64> {
         let allowed_bytes = self
             .history_bytes_max
@@ -71,7 +71,8 @@ impl Kv {
             return None;
         }
         let retained_revisions = self.store.revision - self.store.compact_revision;
-        Some(self.store.compact_revision + retained_revisions.div_ceil(2))
+        let divisor = 2 * (self.store.history_bytes() / allowed_bytes.max(1)).max(1);
+        Some(self.store.revision - retained_revisions / divisor)
     }
 
     /// Whether the history holds only the changes of the current revision. No compaction can free them.

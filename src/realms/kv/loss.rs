@@ -6,12 +6,14 @@ use quorate_state::{Command, Table};
 
 use super::Kv;
 use super::ops::{self, ArchivedOp, ArchivedStep, GuardedPut, Write};
-use super::store::{KEYS, LEASE_KEYS, META, split_record, table_key};
+use super::store::{KEYS, LEASE_KEYS, split_record, table_key};
 use crate::loss::{KeyRange, Loss, LostRange, REVISION_JUMP};
 
 pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
-    let has_key = |key: &[u8]| loss.range.keys.contains(key);
+    let is_history = loss.range.is_history();
+    let has_key = |key: &[u8]| !is_history && loss.range.keys.contains(key);
     let has_range = |key: &[u8], end: &[u8]| match end {
+        _ if is_history => false,
         [] => has_key(key),
         [0] => loss.neighbourhood.overlaps(key, &[]),
         _ => loss.neighbourhood.overlaps(key, end) || loss.neighbourhood.contains(end) || has_key(key),
@@ -19,7 +21,7 @@ pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
     let blocks_step = |step: &ArchivedStep| match step {
         ArchivedStep::Put(put) => has_key(&put.key),
         ArchivedStep::Delete(delete) => has_range(&delete.key, &delete.end),
-        ArchivedStep::Range(range) => has_range(&range.key, &range.end),
+        ArchivedStep::Range(range) => has_range(&range.key, &range.end) || is_history && range.revision != 0,
         ArchivedStep::Node(_) => false,
     };
     let blocks_op = |op: &ArchivedOp| match op {
@@ -37,6 +39,7 @@ pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
         ops::WRITE => Write::open(command.payload).is_some_and(|write| write.ops.iter().any(blocks_op)),
         ops::PUT => ops::PlainPut::parse_key(command.payload).is_some_and(has_key),
         ops::UPDATE => GuardedPut::parse(command.payload).is_some_and(|update| has_key(update.put.key)),
+        ops::COMPACT_STEP => is_history,
         ops::EXPIRE => command.payload.first_chunk().is_some_and(|id| loss.owners.contains(&u64::from_le_bytes(*id))),
         _ => false,
     }
@@ -79,18 +82,13 @@ impl Kv {
         }
     }
 
-    /// Changes the stored counters (see `flush`), so that `rebuild` accepts an empty history.
-    pub(crate) fn mark_history_freed(&mut self) {
-        let mut counters = self.store.tables[META].get(b"m").unwrap_or_default().to_vec();
-        if let [revision, compact_revision, .., first_unfreed_change, history_end] = counters.as_chunks_mut::<8>().0 {
-            *compact_revision = *revision;
-            *first_unfreed_change = *history_end;
-            self.store.tables[META].put(b"m", &counters);
-        }
-    }
-
-    /// Removes the records of deleted keys. No compaction would find them after the history was lost.
-    pub fn remove_tombstones(&mut self) {
+    /// Has the effect of a complete compaction, but does not read the history.
+    pub(crate) fn drop_history(&mut self) {
+        self.store.history.clear();
+        self.store.first_unfreed_change = self.store.history.end();
+        self.store.change_bytes = 0;
+        self.store.compact_revision = self.store.revision;
+        self.is_freeing_history = false;
         let keys = &mut self.store.tables[KEYS];
         std::mem::take(&mut self.store.deleted_keys).for_each_record(|key, _| {
             keys.remove(key);

@@ -3,6 +3,7 @@
 //! These settings and the size that counts against the quota are replicated, so all members reject the same writes. Free disk
 //! space is not replicated, so the leader checks it before a command enters the log.
 
+use quorate_base::Nanos;
 use quorate_state::Table;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -12,7 +13,7 @@ use super::auth::INTERNAL_USER;
 use super::auto_compaction::AutoCompactor;
 use super::ops::{ArchivedNode, ArchivedOp, ArchivedStep, ArchivedTxn, PutRef};
 use super::store::META;
-use crate::level::{LIMITS_LEVEL, OLDEST_LEVEL};
+use crate::level::{LIMITS_LEVEL, OLDEST_LEVEL, STORAGE_LEVEL};
 use crate::reply::{self, Status};
 
 /// The payload of a `MAINTAIN` command. The reply's body lists the affected alarms, in the layout of `Query::Totals`.
@@ -60,8 +61,8 @@ pub struct StoragePolicy {
 /// How much history the leader keeps when it compacts.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Retention {
-    /// Keeps the history below the size that `SET_BUDGET` sets. While the history is larger, writes that add data are rejected,
-    /// but no alarm is raised.
+    /// Keeps the history below the size that `SET_BUDGET` sets. While the history is larger and no compaction is running, writes
+    /// that add data are rejected, but no alarm is raised.
     #[default]
     Budget,
     /// Keeps all history until a client compacts.
@@ -88,6 +89,14 @@ const META_KEY: &[u8; 1] = b"L";
 const ALARMS_MAX: usize = 1_000;
 /// The maximum number of bytes that one operation may add. Only puts with `KEEP_VALUE` can exceed it.
 const ADDED_BYTES_MAX: u64 = 4 << 20;
+
+/// A put with `KEEP_VALUE` adds far more than its own size. The leader checks the disk space only after a command is applied, so
+/// such copies have a rate limit. Small values are exempt.
+const COPIED_BYTES_PER_SEC: u64 = 8 << 20;
+const COPY_BURST: Nanos = Nanos(1_000_000_000);
+const SMALL_COPY_BYTES: usize = 1 << 10;
+/// The key in the `META` table of the cluster time up to which the copies have used up that rate.
+const COPY_TIME_KEY: &[u8; 1] = b"K";
 
 /// The bytes that a put counts against the quota in addition to its key and value. This value and `LEASE_OVERHEAD_BYTES` are
 /// etcd's estimates.
@@ -217,15 +226,40 @@ impl Kv {
         if self.maintenance.has_alarm(alarm::CORRUPT) && !is_read_only(op) {
             return Err(Status::Corrupt);
         }
-        self.check_quota(added_bytes)
+        self.check_quota(added_bytes)?;
+        match op {
+            ArchivedOp::Grant(_) => Ok(()),
+            _ => self.admit_copies(estimate_added_bytes(op, |put| self.copied_bytes(put))),
+        }
     }
 
     /// Like `admit`, for a single put.
     pub(super) fn admit_put(&mut self, put: &PutRef<'_>) -> Result<(), Status> {
         let added_bytes = self.put_size_bytes(put);
         self.move_state.admit(added_bytes)?;
-        let is_corrupt = self.maintenance.has_alarm(alarm::CORRUPT);
-        if is_corrupt { Err(Status::Corrupt) } else { self.check_quota(added_bytes) }
+        if self.maintenance.has_alarm(alarm::CORRUPT) {
+            return Err(Status::Corrupt);
+        }
+        self.check_quota(added_bytes)?;
+        self.admit_copies(self.copied_bytes(put))
+    }
+
+    #[inline]
+    fn admit_copies(&mut self, bytes: u64) -> Result<(), Status> {
+        if bytes == 0 || self.level < STORAGE_LEVEL {
+            return Ok(());
+        }
+        let (table, now) = (&mut self.store.tables[META], self.applied_at);
+        let stored_time =
+            table.get(COPY_TIME_KEY).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_le_bytes(*bytes));
+        // A restore can set the cluster time back.
+        let start = if Nanos(stored_time) > now.plus(COPY_BURST) { now } else { now.max(Nanos(stored_time)) };
+        let end = start.plus(Nanos::for_bytes(bytes, COPIED_BYTES_PER_SEC));
+        if end > now.plus(COPY_BURST) {
+            return Err(Status::TooManyCopies);
+        }
+        table.put(COPY_TIME_KEY, &end.0.to_le_bytes());
+        Ok(())
     }
 
     fn check_quota(&mut self, added_bytes: u64) -> Result<(), Status> {
@@ -240,8 +274,16 @@ impl Kv {
         // A compaction keeps the changes of its own revision. If these changes alone exceed the history's maximum size, only a
         // later revision can free them, so a fully compacted store must accept the write.
         let can_shrink = self.store.compact_revision < self.store.revision || self.level < OLDEST_LEVEL;
-        let is_over_budget =
-            retention == Retention::Budget && self.store.history_bytes() >= self.history_bytes_max && can_shrink;
+        // Freeing a large deletion takes many seconds. Writes need not wait, because each of them frees changes too.
+        let is_shrinking = self.is_freeing_history && self.level >= STORAGE_LEVEL;
+        let is_over_budget = retention == Retention::Budget
+            && self.store.history_bytes() >= self.history_bytes_max
+            && can_shrink
+            && !is_shrinking;
+        if (is_full || is_over_budget) && self.store.history.last_lost_block().is_some() {
+            // If the oldest change is lost, the size is only an upper bound. This read then makes the command wait.
+            self.store.change(self.store.first_unfreed_change);
+        }
         if is_full || is_over_budget || self.maintenance.has_alarm(alarm::NO_SPACE) {
             return Err(Status::NoSpace);
         }
@@ -250,9 +292,16 @@ impl Kv {
 
     /// Estimates the bytes that a put adds. With `KEEP_VALUE` the existing value counts, because it is written again.
     fn put_size_bytes(&self, put: &PutRef<'_>) -> u64 {
+        PUT_OVERHEAD_BYTES + (put.key.len() + self.kept_value_len(put).unwrap_or(put.value.len())) as u64
+    }
+
+    fn copied_bytes(&self, put: &PutRef<'_>) -> u64 {
+        self.kept_value_len(put).filter(|len| *len > SMALL_COPY_BYTES).unwrap_or(0) as u64
+    }
+
+    fn kept_value_len(&self, put: &PutRef<'_>) -> Option<usize> {
         let keeps_value = put.flags & super::ops::flag::KEEP_VALUE != 0 && self.level >= LIMITS_LEVEL;
-        let kept_value_len = keeps_value.then(|| self.current_value_len(put.key)).flatten();
-        PUT_OVERHEAD_BYTES + (put.key.len() + kept_value_len.unwrap_or(put.value.len())) as u64
+        keeps_value.then(|| self.current_value_len(put.key)).flatten()
     }
 }
 

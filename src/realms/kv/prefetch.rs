@@ -105,7 +105,9 @@ impl<'a> Prefetcher<'a> {
     /// Looks at the next `change_count` changes that compaction will free, and requests the leaves of the keys that they deleted.
     fn add_compacted_keys(&mut self, change_count: usize) {
         let kv = self.kv;
-        if kv.is_freeing_history {
+        if kv.store.history.last_lost_block().is_some() {
+            self.is_exact = false;
+        } else if kv.is_freeing_history {
             let (history, first) = (&kv.store.history, kv.store.first_unfreed_change);
             // Read at most one evicted block, and none that is known to hold no deletion.
             let has_deletions = || history.skip_entries(first, 1, |_| true).is_none();

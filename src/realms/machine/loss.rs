@@ -1,12 +1,12 @@
 //! The machine's part in describing and dropping lost ranges.
 
 use quorate_state::checkpoint::{IndexedLeaf, PartId, StateParts};
-use quorate_state::snapshot::LoadedPart;
+use quorate_state::snapshot::HISTORY_TABLE;
 use quorate_state::{RealmId, Table};
 
 use super::Machine;
-use crate::loss::{Loss, LostRange, OnDamage, Unreadable, catch};
-use crate::{InconsistentState, Progress, QueryBudget, Status, reply};
+use crate::loss::{KeyRange, Loss, LostRange, OnDamage, Unreadable, catch};
+use crate::{Progress, QueryBudget, Status, reply};
 
 impl Machine {
     fn evictable_table(&self, [realm, index]: PartId) -> Option<&Table> {
@@ -19,8 +19,23 @@ impl Machine {
         self.evictable_table(leaf.leaf_request().id)?.lost_range(leaf)
     }
 
+    /// Describes the history if one of its blocks is lost.
+    pub fn lost_history(&self) -> Option<LostRange> {
+        Some(LostRange {
+            table: [RealmId::Kv as u8, HISTORY_TABLE],
+            keys: KeyRange::default(),
+            first_key: Vec::new(),
+            // The members' copies of the last block differ in length, but begin with the same entry.
+            checksum: self.history().last_lost_block()?,
+            record_count: 0,
+        })
+    }
+
     /// Completes a result of `lost_range`. Finding its owners is slow, so they are taken from `earlier_losses` if possible.
     pub fn describe_loss(&self, range: LostRange, earlier_losses: &[Loss]) -> Loss {
+        if range.is_history() {
+            return Loss { range, neighbourhood: KeyRange::default(), owners: Vec::new(), blocks_cleanup: true };
+        }
         let (earlier_loss, keys) = (earlier_losses.iter().find(|loss| loss.range == range), &range.keys);
         let (owners, blocks_cleanup) = match (earlier_loss, RealmId::from_byte(range.table[0])) {
             (Some(loss), _) => (loss.owners.clone(), loss.blocks_cleanup),
@@ -38,7 +53,7 @@ impl Machine {
 
     /// Whether `drop_ranges` has yet to remove this range.
     pub fn needs_drop(&self, range: &LostRange) -> bool {
-        !self.core.has_dropped(range.checksum) && self.evictable_table(range.table).is_some()
+        !self.core.has_dropped(range.checksum) && (range.is_history() || self.evictable_table(range.table).is_some())
     }
 
     /// Removes the records in these ranges, between two commands. Changes nothing if another leaf of their tables is unreadable.
@@ -46,15 +61,18 @@ impl Machine {
         assert!(!self.is_mid_command, "records are dropped within a command");
         let mut ranges = Vec::from_iter(ranges.iter().filter(|range| self.needs_drop(range)).cloned());
         ranges.sort();
-        let by_table = || ranges.chunk_by(|a, b| a.table == b.table);
+        let by_table = || ranges.chunk_by(|a, b| a.table == b.table).filter(|ranges| !ranges[0].is_history());
         catch(OnDamage::Retry, || {
             by_table().for_each(|ranges| self.table(ranges[0].table).view().drop_ranges(ranges))
         })?;
         for ranges in by_table() {
             self.table(ranges[0].table).drop_ranges(ranges);
             self.realm_mut(ranges[0].table[0]).expect("the table exists").on_dropped(ranges);
-            ranges.iter().for_each(|range| self.core.record_drop(range.checksum));
         }
+        if ranges.iter().any(LostRange::is_history) {
+            self.kv.drop_history();
+        }
+        ranges.iter().for_each(|range| self.core.record_drop(range.checksum));
         Ok(())
     }
 
@@ -67,14 +85,6 @@ impl Machine {
         if affects(RealmId::Catalog) {
             self.catalog.end_drop();
         }
-    }
-
-    /// Like `install`, for a checkpoint whose history is lost. Drop any lost ranges next, and then call `Kv::remove_tombstones`.
-    pub fn install_without_history(&mut self, parts: Vec<(u8, u8, LoadedPart)>) -> Result<(), InconsistentState> {
-        let mut machine = Machine::from_parts(parts)?;
-        machine.kv.mark_history_freed();
-        *self = machine.rebuild()?;
-        Ok(())
     }
 
     /// Like `read_step`, but responds with an error if the query needs lost records. Returns `None` if the query must start again

@@ -80,6 +80,12 @@ impl Machine {
         self.paged_tables().map(Table::evicted_count).iter().sum()
     }
 
+    /// The size of the leaves and history blocks in memory. Visits all leaves.
+    pub fn resident_bytes(&self) -> u64 {
+        let tables = self.realms().into_iter().flat_map(|(_, realm)| realm.tables());
+        tables.map(Table::resident_bytes).sum::<usize>() as u64 + self.history().resident_bytes()
+    }
+
     /// See `Table::superseded_bytes`.
     pub fn superseded_bytes(&self, realm: u8) -> u64 {
         let Some(realm) = self.realm(realm) else { return 0 };
@@ -104,17 +110,22 @@ impl Machine {
         self.catalog.tables_mut()[TableId::Keys as usize].clear_read_cache();
         self.registers.tables_mut()[0].clear_read_cache();
     }
-}
 
-impl StateParts for Machine {
-    fn tables(&self) -> Vec<(PartId, Option<SummaryFn>)> {
+    /// Like `StateParts::tables`, for a cluster at this feature level.
+    pub fn tables_at(&self, level: u16) -> Vec<(PartId, Option<SummaryFn>)> {
         let tables = self.realms().into_iter().flat_map(|(id, realm)| {
             // An older release may open this checkpoint, and cannot handle Consul keys that stay on disk.
-            let may_evict = id != quorate_state::RealmId::Catalog || self.core.level() >= super::STORAGE_LEVEL;
+            let may_evict = id != quorate_state::RealmId::Catalog || level >= super::STORAGE_LEVEL;
             (0..realm.tables().len())
                 .map(move |index| ([id as u8, index as u8], realm.summary_fn(index).filter(|_| may_evict)))
         });
         tables.collect()
+    }
+}
+
+impl StateParts for Machine {
+    fn tables(&self) -> Vec<(PartId, Option<SummaryFn>)> {
+        self.tables_at(self.core.level())
     }
 
     fn table(&mut self, [realm, index]: PartId) -> &mut Table {

@@ -128,13 +128,11 @@ pub const READ_ONLY: &[u8] = b"\0\0\0\x01\0\0\0\x01\0\0\0\x05world\0\0\0\x06anyo
 /// this limit, and commands in the log are not checked again.
 const ACL_BYTES_MAX: usize = 16 << 10;
 
-/// Whether this ACL stays within `ACL_BYTES_MAX` after its `auth` entries are expanded to `ids`.
-pub fn is_within_limit(acl: &[u8], ids: AuthIds<'_>) -> bool {
-    if acl == OPEN {
-        return true;
-    }
-    let expanded_len = || entries(acl).filter(|entry| entry.scheme == Some(b"auth")).count() * ids.0.len();
-    acl.len() <= ACL_BYTES_MAX && acl.len() + expanded_len() <= ACL_BYTES_MAX
+/// The size of this ACL after its `auth` entries are expanded to `ids`. Returns `None` if it exceeds `ACL_BYTES_MAX`.
+pub fn expanded_len(acl: &[u8], ids: AuthIds<'_>) -> Option<usize> {
+    let needs_scan = acl != OPEN && acl.len() <= ACL_BYTES_MAX;
+    let auth_count = if needs_scan { entries(acl).filter(|entry| entry.scheme == Some(b"auth")).count() } else { 0 };
+    Some(acl.len() + auth_count * ids.0.len()).filter(|len| *len <= ACL_BYTES_MAX)
 }
 
 /// The entries of a validated ACL.

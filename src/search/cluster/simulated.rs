@@ -182,6 +182,8 @@ impl SimCluster {
             probe: drop,
             read_file,
             forward_budget: Default::default(),
+            forward_threads: None,
+            check_threads: None,
             mover: channels,
         };
         let servers = Servers::open(&configs, &addresses, &host).map_err(anyhow::Error::msg)?;

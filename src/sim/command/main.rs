@@ -37,6 +37,12 @@ pub struct Args {
     /// Run worlds with the clients of any door, on machines with several cores and edges.
     #[arg(long, group = "scenario")]
     pub cores: bool,
+    /// Like --cores, with shorter and smaller worlds.
+    #[arg(long, group = "scenario")]
+    pub edges: bool,
+    /// Run worlds that damage all members, and limit their memory and their disks.
+    #[arg(long, group = "scenario")]
+    pub storage: bool,
     /// Run worlds with unauthenticated peers that try to impersonate members.
     #[arg(long, group = "scenario")]
     pub outsiders: bool,
@@ -93,6 +99,8 @@ impl Args {
             (self.etcd, Scenario::Etcd),
             (self.consul, Scenario::Consul),
             (self.cores, Scenario::Cores),
+            (self.edges, Scenario::Edges),
+            (self.storage, Scenario::Storage),
             (self.outsiders, Scenario::Outsiders),
             (self.first_seconds, Scenario::FirstSeconds),
         ];
@@ -150,6 +158,8 @@ fn report_failure(scenario: Scenario, seed: u64, result: &Result<RunResult>) -> 
             Scenario::Etcd => " --etcd",
             Scenario::Consul => " --consul",
             Scenario::Cores => " --cores",
+            Scenario::Edges => " --edges",
+            Scenario::Storage => " --storage",
             Scenario::Outsiders => " --outsiders",
             Scenario::FirstSeconds => " --first-seconds",
         };

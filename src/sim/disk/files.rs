@@ -8,6 +8,20 @@ use quorate_base::ports::{DiskFault, File};
 use super::{VirtualDisk, fault};
 
 impl VirtualDisk {
+    /// The bytes that all files take, without the holes in the page files.
+    pub fn allocated_bytes(&self) -> u64 {
+        let other_files = self.contents.iter().filter(|(file, _)| !matches!(file, File::Pages(_)));
+        let extents = self.extent_store.extents();
+        let extent_bytes = extents.len() * extents.values().next().map_or(0, |extent| extent.len());
+        (other_files.map(|(_, bytes)| bytes.len()).sum::<usize>() + extent_bytes) as u64
+    }
+
+    /// Flips the same bit in both halves of a root file.
+    pub fn damage_root(&mut self, file: File, byte: u64, bit: usize) {
+        let half_len = self.contents.get(&file).map_or(0, Vec::len) as u64 / 2;
+        [byte, half_len + byte].into_iter().for_each(|byte| self.flip_bit(file, byte, bit));
+    }
+
     pub(super) fn finish_create(&mut self, file: File, len: u64) -> Result<(), DiskFault> {
         // A new snapshot reuses a removed snapshot file (`spare_file`) if there is one, and then needs no extra space.
         let reuses_spare = self.spare_file.is_some() && file.snapshot_index().is_some();

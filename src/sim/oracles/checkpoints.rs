@@ -5,7 +5,7 @@ use std::ops::Bound;
 
 use anyhow::{Result, anyhow, bail};
 use quorate_base::checksum::hash64;
-use quorate_base::ports::{File, PageReader};
+use quorate_base::ports::File;
 use quorate_journal::pages::{Root, locate};
 use quorate_pipeline::node::CoreStages;
 use quorate_state::Table;
@@ -16,6 +16,9 @@ use crate::disk::VirtualDisk;
 /// The number of checkpoints after which a read-only view of a table is verified. By then the node would have overwritten the
 /// view's extents on disk, had the view not pinned them.
 const READ_VIEW_AGE: u8 = 5;
+
+/// Only every eighth checkpoint above this size is read, because that would dominate the run.
+const LARGE_CHECKPOINT_BYTES: u64 = 2 << 20;
 
 /// Decodes a checkpoint root. Returns `None` if the file is damaged.
 pub fn decode_root(image: &[u8]) -> Option<Root> {
@@ -52,6 +55,9 @@ impl Oracles {
                 bail!("43: a read view of node {node_id} has changed since it was created");
             }
         }
+        if counters.used_bytes.read() > LARGE_CHECKPOINT_BYTES && !counters.completed.read().is_multiple_of(8) {
+            return Ok(());
+        }
         // Skip an index that has two files, because one may be a damaged root file that the other replaces. Also skip corrupted
         // files, because pages that a fault has reverted can form an intact root file that was removed long ago.
         let is_corrupted = |index| {
@@ -73,8 +79,9 @@ impl Oracles {
             }
         }
         let Some(root) = root_at(newest_base.index) else { return Ok(()) };
-        let load_result =
-            quorate_storage::load(newest_base, &root, |file, offset, buf| disk.extent_store.read(file, offset, buf));
+        let load_result = quorate_storage::load(newest_base, &root, |file, offset, buf| {
+            disk.extent_store.read_intact(file, offset, buf)
+        });
         let mut machine = load_result.map_err(|error| anyhow!("39: node {node_id}: {error}"))?;
         self.check_digest(node_id, newest_base.index, machine.digest())
     }

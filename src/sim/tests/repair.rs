@@ -1,35 +1,13 @@
 //! Damages the checkpoints of all members at once.
 
-use quorate_base::ports::BlockingDisk;
-use quorate_journal::pages::{Root, locate};
 use quorate_pipeline::message::{AdminRequest, LossReport, Proposals};
 use quorate_realms::kv::ops::{self, Op, Put};
 use quorate_realms::machine::FEATURE_LEVEL;
-use quorate_state::checkpoint::{IndexScan, IndexedLeaf, ReadTask};
+use quorate_state::checkpoint::IndexedLeaf;
 use quorate_state::{Envelope, RealmId};
 
 use super::*;
-use crate::disk::VirtualDisk;
-use crate::oracles::decode_root;
-
-/// Damages the first copy of the checkpoint's index, and the leaves for which `is_lost` returns true.
-fn damage_checkpoint(disk: &mut VirtualDisk, root: &Root, mut is_lost: impl FnMut(&IndexedLeaf) -> bool) {
-    let (mut scan, mut offsets) = (IndexScan::new(&root.manifest).unwrap(), Vec::new());
-    let mut leaves = Vec::new();
-    while !scan.step(|leaf| leaves.push(leaf.clone())).unwrap() {
-        while let Some(read) = scan.next_read() {
-            let bytes =
-                quorate_storage::read_blocking(root, read.offset, read.len, |file, at, buf| disk.read(file, at, buf));
-            scan.on_read(&read, &bytes).unwrap();
-            offsets.push(read.offset);
-        }
-    }
-    offsets.extend(leaves.iter().filter(|leaf| is_lost(leaf)).map(|leaf| leaf.offset()));
-    for offset in offsets {
-        let (file, start) = locate(root.extent(offset / root.extent_bytes).unwrap().slot, root.extent_bytes);
-        disk.flip_bit(file, start + offset % root.extent_bytes, 0);
-    }
-}
+use crate::storage::damage::damage_checkpoint;
 
 /// The index of the newest root on all disks, if that is the same.
 fn common_checkpoint(world: &World) -> Option<Index> {
@@ -46,34 +24,11 @@ fn damage_all(world: &mut World, index: Index, mut is_lost: impl FnMut(NodeId, &
     for node in [1, 2, 3].map(NodeId) {
         world.kill(node, true);
         let disk = &mut world.machines[node].disk;
-        let root = decode_root(&disk.contents()[&File::Snapshot(index)]).unwrap();
-        damage_checkpoint(disk, &root, |leaf| is_lost(node, leaf));
+        damage_checkpoint(disk, File::Snapshot(index), |leaf| is_lost(node, leaf));
         // No older checkpoint may stand in.
         let older_roots = disk.snapshot_files().into_iter().filter(|file| *file != File::Snapshot(index));
-        older_roots.for_each(|file| disk.flip_bit(file, 0, 0));
+        older_roots.for_each(|file| disk.damage_root(file, 0, 0));
     }
-}
-
-#[test]
-fn members_recover_if_each_table_is_intact_somewhere() {
-    let mut damaged_worlds = 0;
-    for seed in 1..=12 {
-        let (mut world, mut rng) = (serving_world(seed), Rng::new(seed));
-        world.defragment(NodeId(1));
-        while common_checkpoint(&world).is_none() && world.clients.acked_count < 1_000 && world.step() {}
-        let Some(index) = common_checkpoint(&world) else { continue };
-        damage_all(&mut world, index, |node, leaf| {
-            let [realm, table] = leaf.leaf_request().id;
-            (realm ^ table ^ seed as u8) % 3 + 1 != node.0 && rng.chance(0.5)
-        });
-        (1..=3).for_each(|node| world.start_after(NodeId(node), Nanos::from_millis(rng.below(20))));
-        let target_index = Index(world.oracles.commit_index().0 + 20);
-        run_until(&mut world, &format!("all members of world {seed} apply new batches"), |world| {
-            world.machines.processes().filter(|(_, process)| process.core.apply.applied() > target_index).count() == 3
-        });
-        damaged_worlds += 1;
-    }
-    assert!(damaged_worlds >= 6, "{damaged_worlds}");
 }
 
 /// Submits a write of the `kv` realm to node 1, as the first command of an edge that does not exist.

@@ -46,7 +46,7 @@ fn restart_and_await_progress(world: &mut World) {
 fn a_sealed_snapshot_replaces_a_corrupt_one() {
     for voter_count in [1, 3] {
         let (mut world, base, newest_index) = world_with_two_snapshots(voter_count);
-        world.machines[NODE_1].disk.flip_bit(File::Snapshot(base), 100, 3);
+        world.machines[NODE_1].disk.damage_root(File::Snapshot(base), 100, 3);
         restart_and_await_progress(&mut world);
         let replica_stats = world.machines[NODE_1].replica().expect("the process runs").stats;
         assert_eq!(
@@ -57,7 +57,7 @@ fn a_sealed_snapshot_replaces_a_corrupt_one() {
 
         // Conversely, the older snapshot and the log replace a damaged newer snapshot.
         let (mut world, _, _) = world_with_two_snapshots(voter_count);
-        world.machines[NODE_1].disk.flip_bit(File::Snapshot(newest_index), 100, 3);
+        world.machines[NODE_1].disk.damage_root(File::Snapshot(newest_index), 100, 3);
         restart_and_await_progress(&mut world);
     }
 }
@@ -136,7 +136,7 @@ fn a_failed_read_does_not_decide_between_two_files_of_a_snapshot() {
     let (intact_file, damaged_file) = (File::Snapshot(base), File::AltSnapshot(base));
     let copy = disk.contents()[&intact_file].clone();
     disk.contents_mut().insert(damaged_file, copy);
-    disk.flip_bit(damaged_file, 100, 3);
+    disk.damage_root(damaged_file, 100, 3);
     let scan_result = quorate_storage::snapshot_files::scan(&mut FlakyDisk(disk, Some(intact_file)), CLUSTER, &log);
     let files = scan_result.expect("the disk is readable").pages.root_files;
     assert_eq!(files.into_iter().rfind(|file| file.snapshot_index() == Some(base)), Some(intact_file));

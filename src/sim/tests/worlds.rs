@@ -48,3 +48,8 @@ fn unauthenticated_peers() {
 fn clients_at_startup() {
     check(Scenario::FirstSeconds, 2);
 }
+
+#[test]
+fn storage() {
+    check(Scenario::Storage, 8);
+}

@@ -199,8 +199,8 @@ impl CheckpointIndex {
 
     /// Chooses the extents to free, emptiest first, until the checkpoint would fit into `disk_limit` bytes. Returns `None` if no
     /// extent is chosen. `changed_bytes` is the size of the leaves that the next checkpoint rewrites. If space is tight, the plan
-    /// also counts their old copies as garbage. The limit is clamped to between 1.25 and 1.8 times the live bytes: at 1.8,
-    /// cleaning adds a third more writes under random overwrites, and below 1.25 it would saturate the disk.
+    /// also counts their old copies as garbage. The limit is clamped to between 1.2 and 1.8 times the live bytes: at 1.8,
+    /// cleaning adds a third more writes under random overwrites, and below 1.2 it would saturate the disk.
     pub(super) fn plan_cleaner_pass(&self, disk_limit: u64, changed_bytes: u64) -> Option<CleanerPass> {
         let extent_size = self.usage.extent_bytes;
         let used_bytes: u64 = self.usage.extents.iter().map(|extent| extent.1).sum();
@@ -208,7 +208,7 @@ impl CheckpointIndex {
             if self.size_bytes() + changed_bytes > disk_limit { changed_bytes.min(used_bytes) } else { 0 };
         let surviving_bytes = |bytes: u64| bytes - bytes * changed_bytes / used_bytes.max(1);
         let mut excess_bytes = (self.size_bytes() + changed_bytes)
-            .saturating_sub(disk_limit.clamp(used_bytes / 4 * 5, used_bytes / 5 * 9 + 4));
+            .saturating_sub(disk_limit.clamp(used_bytes / 5 * 6, used_bytes / 5 * 9 + 4));
         let (mut victims, mut victim_live_bytes) = (Vec::new(), 0);
         if excess_bytes >= extent_size {
             // Skip extents that hold index chunks. The index is only rewritten as a whole, so cleaning would not free them.

@@ -56,11 +56,12 @@ pub struct CheckpointOpener {
     /// The number of history blocks requested so far. Blocks are loaded in order, so out-of-order reads wait in `early_blocks`.
     requested_block_count: usize,
     loaded_block_count: usize,
-    early_blocks: BTreeMap<usize, Vec<u8>>,
+    /// `None` stands for a lost block.
+    early_blocks: BTreeMap<usize, Option<Vec<u8>>>,
     histories: BTreeMap<PartId, History>,
     /// If set, only about this many bytes of a history stay in memory. Call [`History::attach`] before reading the rest.
     pub history_bytes_max: Option<u64>,
-    /// The offsets of damaged leaves that stay on disk, if their tables allow that.
+    /// The offsets of damaged leaves and history blocks that stay on disk, if their tables allow that.
     pub lost_offsets: BTreeSet<u64>,
     builders: TableBuilders,
     /// One table per part of the manifest. Empty until the index is merged.
@@ -115,21 +116,25 @@ impl CheckpointOpener {
         })
     }
 
-    /// Makes all histories empty. Call this before the first read. The result must not be saved as a checkpoint.
-    pub fn omit_histories(&mut self) {
-        self.manifest.blocks.clear();
-        for part in self.manifest.parts.iter_mut().filter(|part| part.id[1] == HISTORY_TABLE) {
-            *part = Part { count: 0, digest: 0, ..*part };
-        }
-    }
-
     fn on_block_read(&mut self, index: usize, bytes: &[u8]) -> Result<(), CorruptionError> {
-        self.manifest.blocks[index].location.verify_checksum(hash64(bytes))?;
-        self.early_blocks.insert(index, bytes.to_vec());
+        let location = self.manifest.blocks[index].location;
+        let bytes = match location.verify_checksum(hash64(bytes)) {
+            Err(_) if self.lost_offsets.contains(&{ location.offset }) && self.history_bytes_max.is_some() => None,
+            result => result.map(|()| Some(bytes.to_vec()))?,
+        };
+        self.early_blocks.insert(index, bytes);
         while let Some(bytes) = self.early_blocks.remove(&self.loaded_block_count) {
             let block = self.manifest.blocks[self.loaded_block_count];
             self.loaded_block_count += 1;
             let history = self.histories.entry(block.id).or_default();
+            let Some(bytes) = bytes else {
+                history.load_lost(
+                    block.first_entry,
+                    block.entries as usize,
+                    block.location.len - 4 * block.entries as u32,
+                );
+                continue;
+            };
             let ends_and_bytes = bytes.split_at_checked((block.entries as usize).saturating_mul(4));
             let load_result = ends_and_bytes
                 .and_then(|(ends, bytes)| history.load(block.first_entry, ends.as_chunks().0, bytes).ok());
@@ -206,7 +211,8 @@ impl CheckpointOpener {
             let [realm, table_number] = part.id;
             if table_number == HISTORY_TABLE {
                 let history = self.histories.remove(&part.id).unwrap_or_default();
-                if (history.len(), history.digest()) != (part.count, part.digest) {
+                if history.len() != part.count || history.digest() != part.digest && history.last_lost_block().is_none()
+                {
                     return Err(CorruptionError::Malformed("its history differs from the manifest"));
                 }
                 parts.push((realm, table_number, LoadedPart::History(history)));
@@ -279,7 +285,7 @@ impl TableBuilders {
         inner_builder.push(&key[..separator_len], leaf_ref);
         self.previous_sole_key.clear();
         self.previous_sole_key.extend_from_slice(if leaf_ref.records == 1 { key } else { &[] });
-        while !summaries.is_empty() {
+        while part.has_summaries && !summaries.is_empty() {
             let value = index::decode_record(&mut summaries, &mut self.key).ok_or(MALFORMED)?;
             summary_builder.push(&self.key, value).map_err(|_| MALFORMED)?;
         }

@@ -12,13 +12,13 @@ use std::ops::Bound;
 
 use quorate_base::checksum::hash64;
 
-use super::index::Entry;
+use super::index::{Entry, decode_record};
 use super::{
     CheckpointIndex, CorruptionError, IndexedLeaf, Location, ReadRequest, ReadTag, ReadTask, StateParts, split_key,
 };
 use crate::snapshot::HISTORY_TABLE;
 use crate::table::{LeafDecoder, LeafRequest, PAGE_MAX, SavedLeaf};
-use crate::varint;
+use crate::{Key, varint};
 
 /// The number of index entries that one step of the search visits.
 const VISITS_PER_STEP: usize = 8192;
@@ -35,6 +35,22 @@ pub(super) struct DamageSearch {
 }
 
 impl IndexedLeaf {
+    /// If this is a history block, returns the number of its first entry.
+    pub fn first_history_entry(&self) -> Option<u64> {
+        self.first_key().try_into().ok().filter(|_| self.key[1] == HISTORY_TABLE).map(u64::from_be_bytes)
+    }
+
+    /// Returns the stored form of this leaf, if the `summaries` in its index entry are a full copy of its records.
+    pub fn rebuild(&self, mut summaries: &[u8]) -> Option<Vec<u8>> {
+        let (mut key, mut records, mut bytes) = (Vec::new(), Vec::new(), Vec::new());
+        while let Some(value) = decode_record(&mut summaries, &mut key) {
+            records.push((key.clone(), value));
+        }
+        let records = records.iter().map(|(key, value)| (Key::new(&[], key), *value)).collect();
+        LeafDecoder::default().pack(&records)?.encode(&mut bytes);
+        self.leaf_request().is_intact(&bytes).then_some(bytes)
+    }
+
     /// Encodes the request that fetches this leaf from a peer.
     pub fn repair_request(&self) -> Vec<u8> {
         let mut request = Vec::new();
@@ -115,10 +131,12 @@ impl RepairRequest {
         if parts.tables().iter().any(|table| table.0 == id) {
             source.leaves = parts.table(id).find_leaves(from, self.records);
         } else if let Some((_, history)) = parts.histories().into_iter().find(|history| history.0 == id)
-            && let Some(block) =
-                from.try_into().ok().and_then(|first| history.resident_block(u64::from_be_bytes(first)))
+            && let Ok(first) = from.try_into().map(u64::from_be_bytes)
         {
-            block.store(&mut source.block.insert((block.ends.len(), Vec::new())).1);
+            match history.resident_block(first) {
+                Some(block) => block.store(&mut source.block.insert((block.ends.len(), Vec::new())).1),
+                None => source.leaves.extend(history.locate_evicted(first).map(SavedLeaf::Evicted)),
+            }
         }
         source
     }

@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use super::manifest::Part;
-use super::{ColdLeaves, IndexedLeaf, LeafReader, PartId, StateParts, SummaryFn, split_key};
+use super::{
+    COPIED_TABLE_BYTES_MAX, ColdLeaves, IndexedLeaf, LeafReader, PartId, StateParts, SummaryFn, WHOLE_RECORD, split_key,
+};
 use crate::history;
 use crate::table::{FIRST_GENERATION, KeyList, LeafImage, SavedLeaf};
 
@@ -77,7 +79,7 @@ impl SavedTables {
     pub fn begin_checkpoint(&mut self, parts: &mut impl StateParts) -> CheckpointStart {
         assert!(!parts.is_busy(), "a checkpoint begins during a command");
         let mut start = CheckpointStart { tables: parts.tables(), ..CheckpointStart::default() };
-        for &(id, summary_fn) in &start.tables {
+        for &mut (id, ref mut summary_fn) in &mut start.tables {
             let saved_generation = self.saved_generation(id, parts).unwrap_or_else(|| {
                 self.saved_generations.remove(&id);
                 start.unsaved_tables.push(id);
@@ -88,6 +90,7 @@ impl SavedTables {
             start.stale_keys.push((id, table.begin_generation(self.generation + 1, Some(saved_generation))));
             let (count, bytes, digest) = (table.len(), table.size_bytes(), table.digest());
             start.parts.push(Part { id, has_summaries: summary_fn.is_some(), count, bytes, digest });
+            *summary_fn = summary_fn.or((bytes <= COPIED_TABLE_BYTES_MAX).then_some(WHOLE_RECORD));
         }
         for (id, history) in parts.histories() {
             let (count, bytes, digest) = (history.len(), history.size_bytes(), history.digest());
@@ -145,7 +148,7 @@ impl SavedTables {
     pub fn commit(&mut self, parts: &mut impl StateParts, reader: Option<Arc<dyn LeafReader>>) {
         for (id, summary_fn) in parts.tables() {
             self.saved_generations.insert(id, self.generation - 1);
-            if let Some(reader) = summary_fn.and(reader.clone()) {
+            if let Some(reader) = reader.clone().filter(|_| summary_fn.is_some() || parts.table(id).is_attached()) {
                 parts.table(id).attach(id, reader);
             }
         }

@@ -23,12 +23,12 @@ impl IndexScan {
         !self.is_waiting_for_read
     }
 
-    /// Visits the next entries. The leaves come in key order. Returns true at the end.
-    pub fn step(&mut self, mut visit: impl FnMut(&IndexedLeaf)) -> Result<bool, CorruptionError> {
+    /// Visits the next entries, each with its summaries. The leaves come in key order. Returns true at the end.
+    pub fn step(&mut self, mut visit: impl FnMut(&IndexedLeaf, &[u8])) -> Result<bool, CorruptionError> {
         let mut key = Vec::new();
         for _ in 0..ENTRIES_PER_STEP {
             if let Some(block) = self.blocks.pop() {
-                visit(&block.as_leaf());
+                visit(&block.as_leaf(), &[]);
                 continue;
             }
             match self.runs.advance()? {
@@ -41,7 +41,7 @@ impl IndexScan {
             }
             let entry = Entry::decode(self.runs.entry().1).filter(|_| key.len() >= 2).ok_or(MALFORMED)?;
             let leaf = IndexedLeaf { key, leaf_ref: entry.leaf_ref };
-            visit(&leaf);
+            visit(&leaf, entry.summaries);
             key = leaf.key;
         }
         Ok(false)

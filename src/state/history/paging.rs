@@ -4,6 +4,8 @@
 //!
 //! No checkpoint can begin within a command. A large deletion therefore *spills* blocks to a temporary file, from which the next
 //! checkpoint copies them.
+//!
+//! A *lost* block is an evicted block of which no member has an intact copy. Only its size and its number of entries are known.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -13,6 +15,7 @@ use quorate_base::checksum::hash64;
 use quorate_base::ports::TempFile;
 
 use super::{Block, History};
+use crate::location::CorruptionError;
 use crate::loss::{self, Unreadable};
 use crate::table::{LeafReader, LeafRequest, OnDamage};
 
@@ -39,6 +42,8 @@ pub(super) struct Summary {
     distances: Vec<u32>,
     /// Set until a checkpoint has the block.
     spilled: Option<SpilledBytes>,
+    /// If set, the prefixes are only bounds, and the distances are 0.
+    is_lost: bool,
 }
 
 #[derive(Clone)]
@@ -54,6 +59,7 @@ pub(super) struct Paging {
     /// The number of evicted blocks. They are at the front of the history.
     evicted_count: usize,
     evicted_bytes: u64,
+    last_lost_block: Option<u64>,
     /// Blocks that were read back, keyed by their first entry.
     read_cache: OnceLock<Box<FrozenMap<u64, Arc<Block>>>>,
     read_cache_bytes: AtomicUsize,
@@ -67,6 +73,10 @@ impl Block {
     #[inline]
     pub(crate) fn is_evicted(&self) -> bool {
         self.summary.is_some()
+    }
+
+    pub(super) fn is_lost(&self) -> bool {
+        self.summary.as_ref().is_some_and(|summary| summary.is_lost)
     }
 
     /// Reports `error` to `loss::catch`, and returns as many entries of zeros as this block has.
@@ -131,6 +141,13 @@ impl Paging {
             Some(bytes) => bytes,
             None => {
                 let (reader, request) = self.locate(block).expect("an evicted block is in the checkpoint");
+                if block.is_lost() {
+                    if on_damage == OnDamage::Wait && loss::scope().is_none() {
+                        reader.on_fatal_damage(&CorruptionError::Checksum { offset: request.offset() });
+                        panic!("a command needs the lost history block at {}", block.first);
+                    }
+                    return Err(Unreadable::Lost(None));
+                }
                 request.read(reader, on_damage)?.split_off(block.ends.as_flattened().len())
             }
         };
@@ -246,9 +263,54 @@ impl History {
         }
         let prefixes = block.first_and_last().map(|body| body[..body.len().min(8)].to_vec());
         let distances = (0..block.ends.len()).map(|index| block.distance_to_predecessor(index)).collect();
-        let (summary, ends) = (Some(Box::new(Summary { prefixes, distances, spilled: None })), block.ends.clone());
+        let (summary, ends) =
+            (Some(Box::new(Summary { prefixes, distances, spilled: None, is_lost: false })), block.ends.clone());
         *block = Block { ends, bytes: Vec::new(), lifecycle_entries: None, summary, ..**block }.into();
         true
+    }
+
+    /// Like `load`, for a lost block. Evicts all earlier blocks, which must be on disk. The history has no valid digest afterwards.
+    pub(crate) fn load_lost(&mut self, first: u64, entry_count: usize, entry_bytes: u32) {
+        if self.is_empty() {
+            self.start_at(first);
+        }
+        // All bytes count for the last entry, so `bytes_from` returns an upper bound.
+        let mut ends = vec![[0; 4]; entry_count];
+        ends[entry_count - 1] = entry_bytes.to_le_bytes();
+        let lower_bound = self.blocks.back().map_or(&[][..], |block| block.first_and_last()[1]);
+        let prefixes = [(); 2].map(|()| lower_bound[..lower_bound.len().min(8)].to_vec());
+        let summary = Summary { prefixes, distances: vec![0; entry_count], spilled: None, is_lost: true };
+        self.blocks.push_back(Block { first, ends, summary: Some(Box::new(summary)), ..Block::default() }.into());
+        self.end += entry_count as u64;
+        self.bytes += u64::from(entry_bytes);
+        (first..self.end).for_each(|number| self.links.push(number, 0));
+        while self.evict_oldest() {}
+        self.paging.recent_blocks.get_or_insert_default();
+        self.paging.evicted_count += 1;
+        self.paging.evicted_bytes += u64::from(entry_bytes);
+        self.paging.last_lost_block = Some(first);
+    }
+
+    /// Sets the highest prefix that an entry of a lost block can have. Call this after a load, before `partition_point`.
+    pub fn bound_lost_blocks(&mut self, prefix: [u8; 8]) {
+        for block in self.blocks.iter_mut().filter(|block| block.is_lost()) {
+            triomphe::Arc::make_mut(block).summary.as_mut().expect("the block is evicted").prefixes[1] = prefix.into();
+        }
+    }
+
+    /// The number of the first entry of the newest lost block.
+    pub fn last_lost_block(&self) -> Option<u64> {
+        self.paging.last_lost_block
+    }
+
+    /// Removes all entries. The next entry keeps its number.
+    pub fn clear(&mut self) {
+        *self = History { end: self.end, superseded_bytes: self.superseded_bytes, ..History::default() };
+    }
+
+    /// The place on disk of the evicted block that holds entry `number`.
+    pub(crate) fn locate_evicted(&self, number: u64) -> Option<LeafRequest> {
+        Some(self.paging.locate(self.block_of(number).filter(|block| block.is_evicted())?)?.1)
     }
 
     fn block_of(&self, number: u64) -> Option<&Block> {

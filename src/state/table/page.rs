@@ -54,7 +54,7 @@ impl<'a> Key<'a> {
         Key { prefix: &[], tail: key }
     }
 
-    pub(super) fn new(prefix: &'a [u8], tail: &'a [u8]) -> Key<'a> {
+    pub(crate) fn new(prefix: &'a [u8], tail: &'a [u8]) -> Key<'a> {
         Key { prefix, tail }
     }
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use elsa::sync::FrozenMap;
 
 use super::image::{LeafDecoder, LeafImage};
-use super::inner::{Children, Node};
+use super::inner::{Children, Inner, Node};
 use super::leaf::{Leaf, LeafReader, LeafRef, LeafRequest, OnDamage, ResidentLeaf};
 use super::page::{Key, Page, PageView};
 use super::{FIRST_GENERATION, Table};
@@ -148,6 +148,23 @@ impl Table {
     /// The number of leaves that are on disk only.
     pub fn evicted_count(&self) -> u64 {
         self.pool.paging.evicted_count
+    }
+
+    /// The size of the leaves that are in memory. Visits all leaves.
+    pub fn resident_bytes(&self) -> usize {
+        fn leaf_bytes(leaf: &Leaf) -> usize {
+            leaf.resident_page().map_or(0, |page| page.len())
+        }
+        fn inner_bytes(inner: &Inner) -> usize {
+            match &inner.children {
+                Children::Leaves(leaves) => leaves.iter().map(leaf_bytes).sum(),
+                Children::Inners(inners) => inners.iter().map(|inner| inner_bytes(inner)).sum(),
+            }
+        }
+        match &self.root {
+            Node::Leaf(leaf) => leaf_bytes(leaf),
+            Node::Inner(inner) => inner_bytes(inner),
+        }
     }
 
     /// The number of pages in the read cache.

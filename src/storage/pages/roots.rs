@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_base::ports::File;
-use quorate_base::{Block, BlockMut, Build, ClusterId, Index, PAGE, checksum};
+use quorate_base::{Block, ClusterId, Index};
 use quorate_journal::message::Base;
 use quorate_journal::pages::Root;
-use quorate_journal::snapshot::{Trailer, encode_seal};
+use quorate_journal::snapshot::encode_footer;
 
 use crate::disk::{DiskQueue, Op, OpResult, Request};
 
@@ -47,7 +47,7 @@ pub struct RootFiles {
 #[derive(Debug)]
 struct FileWriter {
     name: File,
-    /// The encoded root, padded to whole pages.
+    /// See `Root::encode_twice`.
     data: Block,
     /// The bytes that follow the root in the file: the seal, which records the checkpoint's log position, and the trailer.
     footer: Block,
@@ -138,20 +138,8 @@ impl RootFiles {
     /// Starts to write and seal `root`, and returns the name of its file. Call `prepare_write` first.
     pub fn write(&mut self, base: Base, root: &Root) -> File {
         let (index, name) = (base.index, self.unused_name(base.index));
-        let (data, seal) = (Block::from_slice(root.encode().padded()), encode_seal(&base));
-        let trailer = Trailer {
-            cluster: self.cluster,
-            index,
-            length: data.len() as u64,
-            seal_length: seal.len() as u64,
-            data_hash: checksum::hash128(&data),
-            seal_hash: checksum::hash128(&seal),
-            build: Build::current(),
-        };
-        let mut footer = BlockMut::with_capacity(seal.padded().len() + PAGE);
-        footer.extend(seal.padded());
-        footer.extend(&trailer.encode());
-        let writer = FileWriter { name, data, footer: footer.freeze(), is_aborted: false };
+        let data = root.encode_twice(self.cluster, &base);
+        let writer = FileWriter { name, footer: encode_footer(self.cluster, &base, &data), data, is_aborted: false };
         assert!(self.writers.insert(index, writer).is_none(), "the root at {index} is already being written");
         if self.new_files.remove(&index).is_some() || self.duplicates.remove(&name) {
             self.unsubmitted.push((Step::RemoveStale, name, Request::Remove));

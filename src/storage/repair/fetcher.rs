@@ -13,7 +13,7 @@ use quorate_state::table::LeafRequest;
 
 use super::scan::Scan;
 use super::{DAMAGED_RESPONSE, RETRY_INTERVAL, RepairServer};
-use crate::message::{LoadKind, StorageOut};
+use crate::message::{LoadKind, StateRequest, StorageOut};
 use crate::reads::DamagedRange;
 use crate::stage::Context;
 
@@ -92,6 +92,9 @@ impl Fetcher {
             request.denials.insert(from);
             if !request.has_other_version && request.denials.len() as u64 > cx.config.volume.peer_count.read() {
                 cx.reads.lost_offsets.insert(leaf.offset());
+                if let Some(first_entry) = request.leaf.first_history_entry() {
+                    cx.send_to_apply(StateRequest::HistoryBlockLost(first_entry));
+                }
             }
             return;
         }
@@ -155,11 +158,11 @@ impl Fetcher {
         });
         let (mut jobs, mut found) =
             (Vec::from_iter(self.jobs.iter_mut().filter(|(id, _)| ids.contains(id))), Vec::new());
-        let poll_at = scan.poll(cx, |leaf| {
+        let poll_at = scan.poll(cx, |leaf, summaries| {
             let request = leaf.leaf_request();
             for (id, job) in &mut jobs {
                 if job.range.bytes_of(request).is_some_and(|bytes| !request.is_intact(bytes)) {
-                    found.push((**id, leaf.clone()));
+                    found.push((**id, leaf.clone(), leaf.rebuild(summaries)));
                 }
             }
         });
@@ -167,7 +170,13 @@ impl Fetcher {
             Some(_) => self.scan = Some((scan, ids)),
             None => jobs.iter_mut().for_each(|(_, job)| job.located_at = Some(cx.now)),
         }
-        found.into_iter().for_each(|(id, leaf)| self.add_request(cx, id, leaf));
+        for (id, leaf, copy) in found {
+            if let Some(bytes) = copy {
+                tracing::warn!("a damaged page was repaired with its copy in the index; check the disk");
+                cx.config.volume.damage().add_repaired(leaf.leaf_request(), bytes);
+            }
+            self.add_request(cx, id, leaf);
+        }
         poll_at.unwrap_or(cx.now)
     }
 

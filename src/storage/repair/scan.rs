@@ -25,7 +25,7 @@ impl Scan {
     }
 
     /// Visits the next entries. Returns the time of the next poll, or `None` if the scan has ended or failed.
-    pub fn poll(&mut self, cx: &mut Context, visit: impl FnMut(&IndexedLeaf)) -> Option<Nanos> {
+    pub fn poll(&mut self, cx: &mut Context, visit: impl FnMut(&IndexedLeaf, &[u8])) -> Option<Nanos> {
         let task = self.task.as_mut()?;
         if task.step(visit) != Ok(false) {
             return None;

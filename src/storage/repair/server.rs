@@ -161,7 +161,7 @@ impl RepairServer {
             jobs.for_each(|job| job.phase = Phase::Scanning(RepairSource::default()));
             self.scan = Some(Scan::new(root));
         }
-        let poll_at = self.scan.as_mut().expect("set above").poll(cx, |leaf| {
+        let poll_at = self.scan.as_mut().expect("set above").poll(cx, |leaf, _| {
             for job in self.jobs.values_mut() {
                 if let Phase::Scanning(source) = &mut job.phase {
                     job.request.find_in_scan(leaf, source);

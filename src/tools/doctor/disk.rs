@@ -90,7 +90,8 @@ pub fn check_space(config: &Config, report: &mut Report) {
         }
         Ok(disk_space) => {
             let log_bytes = disk_space.params().log_bytes();
-            let [used_bytes, log, state] = [used_bytes, log_bytes, disk_space.state_limit()].map(format_bytes);
+            let [used_bytes, log, state] =
+                [used_bytes, log_bytes, disk_space::state_limit(dir, limit, &disk_space.params())].map(format_bytes);
             let message =
                 format!("{summary}, and uses {used_bytes}: up to {log} for the log, and data of up to {state}");
             if log_bytes < Params::default().log_bytes() / 4 {

@@ -33,7 +33,7 @@ pub fn run(args: &Args) -> Result<ExitCode> {
     let dir = Arc::new(DataDir::open_read_only(&args.dir)?);
     let (mut disk, dir_name) = (FileDisk::new(dir.clone()), || args.dir.display().to_string());
     let recovery = examine(&mut disk, &Params::default(), ExpectedOwner::default()).with_context(dir_name)?;
-    let (mut base, Salvaged { mut machine, lost_ranges, has_lost_history }) = best_state(&dir, &recovery)
+    let (mut base, Salvaged { mut machine, lost_ranges }) = best_state(&dir, &recovery)
         .with_context(dir_name)
         .hint("try another member's directory, or restore a backup")?;
 
@@ -41,13 +41,6 @@ pub fn run(args: &Args) -> Result<ExitCode> {
         Vec::from_iter(lost_ranges.iter().map(|range| format!("lost: {range}; records: {}", range.record_count)));
     let losses = Vec::from_iter(lost_ranges.iter().map(|range| machine.describe_loss(range.clone(), &[])));
     machine.drop_ranges(&lost_ranges)?;
-    if has_lost_history {
-        machine.kv_mut().remove_tombstones();
-        findings.push(format!(
-            "lost: the history up to revision {}, but no current value with it",
-            machine.kv().revision()
-        ));
-    }
     let (drops, last_index, mut first_affected_index) =
         (replay::read_drops(&mut disk, &recovery), recovery.log.last_index(), None);
     while base.index < last_index {
@@ -83,10 +76,9 @@ fn best_state(dir: &Arc<DataDir>, recovery: &RecoveryPlan) -> Result<(Base, Salv
         let indexes = base.index.0 + 1..=log.last_index().0;
         let lost_batches =
             indexes.skip_while(|index| log.slot(Index(*index)).is_some_and(|slot| slot.is_present())).count();
-        (lost_batches, state.lost_ranges.len(), state.has_lost_history)
+        (lost_batches, state.lost_ranges.len())
     };
-    let empty_state =
-        || (Base::default(), Salvaged { machine: Machine::new(), lost_ranges: Vec::new(), has_lost_history: false });
+    let empty_state = || (Base::default(), Salvaged { machine: Machine::new(), lost_ranges: Vec::new() });
     let mut best = (log.first_index() <= Index(1)).then(empty_state);
     let mut error = anyhow!("no checkpoint has an intact root file");
     for file in recovery.snapshots.iter().rev().flat_map(|index| [File::Snapshot(*index), File::AltSnapshot(*index)]) {
@@ -94,7 +86,7 @@ fn best_state(dir: &Arc<DataDir>, recovery: &RecoveryPlan) -> Result<(Base, Salv
             continue;
         };
         match salvage::load(base, root, dir.clone()).map(|state| (base, state)) {
-            Ok(state) if cost(&state) == (0, 0, false) => return Ok(state),
+            Ok(state) if cost(&state) == (0, 0) => return Ok(state),
             Ok(state) => best = best.into_iter().chain([state]).min_by_key(cost),
             Err(load_error) => error = anyhow!("{file} has lost its index or other metadata: {load_error}"),
         }

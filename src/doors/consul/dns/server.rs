@@ -89,8 +89,7 @@ impl quorate_door::Server for Server {
 
     fn open(config: &Config, host: &Host) -> Result<Server, ConfigError> {
         let mut config = config.clone();
-        config.datacenters.probe = Some(host.probe);
-        config.datacenters.budget = host.forward_budget.clone();
+        config.datacenters.attach(host);
         Ok(Server {
             config: Arc::new(config),
             rate_limiter: Arc::default(),

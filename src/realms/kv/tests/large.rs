@@ -293,6 +293,19 @@ fn the_values_that_a_transaction_keeps_count_towards_its_size() {
 }
 
 #[test]
+fn kept_values_have_a_rate_limit() {
+    let mut kv = Kv::new();
+    apply(&mut kv, &put(key(0), vec![1; 1 << 20]));
+    let payload = Op::Put(Put { key: key(0), flags: flag::KEEP_VALUE, ..Put::default() }).encode();
+    for (millis, expected_count) in [(5_000, 8), (5_500, 4), (0, 8)] {
+        let ctx = ApplyContext { ticks: Nanos::from_millis(millis), ..at_level(crate::level::STORAGE_LEVEL) };
+        let statuses =
+            (0..20).map(|_| decode_reply(&apply_all_turns(&mut kv, ctx, command(WRITE, &payload)).0.reply).status);
+        assert_eq!(statuses.filter(|status| *status == Status::Ok).count(), expected_count);
+    }
+}
+
+#[test]
 fn sorted_ranges_share_one_limit_from_feature_level_4() {
     let mut kv = Kv::new();
     (0..3).for_each(|n| _ = apply(&mut kv, &put(key(n), vec![1; 600_000])));

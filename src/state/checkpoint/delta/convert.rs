@@ -1,12 +1,14 @@
 //! Converts a snapshot into a delta while the snapshot is being read. Leaves go to a checkpoint as soon as they are built, so a
 //! backup that is larger than the memory can be restored.
 
+use std::collections::BTreeMap;
+
 use quorate_base::checksum::hash64;
 
 use super::Item;
 use crate::checkpoint::index::{Entry, RecordEncoder};
 use crate::checkpoint::manifest::{HistoryBlock, Manifest, Part};
-use crate::checkpoint::{Location, PartId, SummaryFn};
+use crate::checkpoint::{COPIED_TABLE_BYTES_MAX, Location, PartId, SummaryFn, WHOLE_RECORD};
 use crate::snapshot::{LoadedPart, Loader};
 use crate::table::{LeafImage, LeafRef, Table};
 
@@ -16,11 +18,13 @@ pub struct SnapshotConverter {
     tables: Vec<(PartId, Option<SummaryFn>)>,
     /// The id of the last table that `take_leaves` has converted completely.
     last_finished_table: Option<PartId>,
+    /// The bytes of each table that are converted.
+    table_bytes: BTreeMap<PartId, u64>,
 }
 
 impl SnapshotConverter {
     pub fn new(index: u64, tables: Vec<(PartId, Option<SummaryFn>)>) -> SnapshotConverter {
-        SnapshotConverter { index, tables, last_finished_table: None }
+        SnapshotConverter { index, tables, last_finished_table: None, table_bytes: BTreeMap::new() }
     }
 
     fn summary_fn(&self, id: PartId) -> Option<SummaryFn> {
@@ -42,14 +46,17 @@ impl SnapshotConverter {
         part
     }
 
-    fn encode_leaves(&self, id: PartId, images: Vec<LeafImage>, out: &mut Vec<u8>) {
+    fn encode_leaves(&mut self, id: PartId, images: Vec<LeafImage>, out: &mut Vec<u8>) {
         let (mut bytes, mut summaries, mut key) = (Vec::new(), RecordEncoder::default(), Vec::new());
         for image in images.into_iter().filter(|image| image.count() > 0) {
             bytes.clear();
             let checksum = image.encode(&mut bytes);
             let location = Location { offset: 0, len: bytes.len() as u32, checksum };
             let leaf_ref = LeafRef { location, records: image.count() as u32 };
-            summaries.summarize_leaf(id, &image, self.summary_fn(id), &mut key);
+            let table_bytes = self.table_bytes.entry(id).or_default();
+            *table_bytes += bytes.len() as u64;
+            let copy_fn = (*table_bytes <= COPIED_TABLE_BYTES_MAX).then_some(WHOLE_RECORD);
+            summaries.summarize_leaf(id, &image, self.summary_fn(id).or(copy_fn), &mut key);
             let entry = Entry { leaf_ref, modified_index: self.index, summaries: &summaries.bytes }.to_vec();
             Item::Leaf { key: &key, entry: &entry, bytes: &bytes }.encode(out);
         }

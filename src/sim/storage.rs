@@ -1,0 +1,212 @@
+//! Worlds that check the promises of storage (`--storage`): damage stays local, memory stays within the budget, and disk space comes
+//! back. A script runs random episodes. Unlike other faults, these affect all members at once.
+
+mod client;
+pub mod damage;
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+
+use anyhow::{Result, anyhow, ensure};
+use quorate_base::{Nanos, NodeId, Rng};
+use quorate_journal::Params;
+use quorate_realms::kv::ops::Op;
+use quorate_realms::machine::FEATURE_LEVEL;
+use quorate_storage::CheckpointLimits;
+
+use crate::faults::SwarmConfig;
+use crate::machine::Process;
+use crate::net::NetOptions;
+use crate::phases::Phase;
+use crate::world::World;
+
+/// The memory budget beside a large state. It must hold several blocks of the history.
+const MEMORY_BUDGET: u64 = 3 << 20;
+/// Eviction begins above the budget, and the history is evicted in blocks of half this size.
+const MEMORY_TOLERANCE: u64 = 1 << 20;
+const LARGE_STATE_BYTES: u64 = 6 << 20;
+const DISK_LIMIT: u64 = 24 << 20;
+/// What a directory may take after everything is deleted: the smallest log, and two copies of the history's last block.
+const EMPTY_DIRECTORY_BYTES: u64 = 5 << 19;
+const STEP_TIMEOUT: Nanos = Nanos(60_000_000_000);
+
+thread_local! {
+    /// The memory of the node whose turn it is.
+    static MEMORY_USED: Cell<u64> = const { Cell::new(0) };
+}
+
+impl World {
+    pub fn with_storage_limits(seed: u64) -> World {
+        let mut rng = Rng::new(seed);
+        let mut swarm = SwarmConfig {
+            voter_count: *rng.pick(&[1, 3, 3, 3]),
+            cores: *rng.pick(&[1, 1, 4]),
+            params: Params { segment_bytes: 256 << 10, header_slots: 18, ..Params::tiny() },
+            disk_limit: Some(DISK_LIMIT),
+            net_options: NetOptions::default(),
+            snapshot_bytes: 1 << 20,
+            feature_level: FEATURE_LEVEL,
+            has_upgrades: false,
+            restores_old_disk: false,
+            loses_all_copies: false,
+            ..SwarmConfig::random(&mut rng)
+        };
+        swarm.disk_options.clear_faults();
+        swarm.disk_options.capacity = Some(DISK_LIMIT);
+        swarm.checkpoints.repair_timeout = CheckpointLimits::default().repair_timeout;
+        if rng.chance(0.2) {
+            swarm.checkpoints = CheckpointLimits {
+                memory_budget: MEMORY_BUDGET,
+                memory_used: || MEMORY_USED.get(),
+                dirty_bytes_max: MEMORY_BUDGET / 12,
+                ..CheckpointLimits::default()
+            };
+        }
+        World::from_swarm(seed, swarm, rng)
+    }
+
+    /// Reports the use of memory and disk space to a node, as the runtime does. Invariant 46: the memory stays within the budget.
+    pub(super) fn measure_resources(&mut self, node: NodeId) {
+        let machine = &self.machines[node];
+        let (Some(disk_limit), Some(process)) = (self.swarm.disk_limit, &machine.process) else { return };
+        let volume = process.core.order.volume();
+        volume.disk_limit.set(disk_limit);
+        volume.state_limit.set(disk_limit / 5 * 2);
+        volume.used_bytes.set(machine.disk.allocated_bytes());
+        if self.swarm.checkpoints.memory_budget == MEMORY_BUDGET {
+            MEMORY_USED.set(process.core.apply.machine().resident_bytes());
+            if MEMORY_USED.get() > MEMORY_BUDGET + MEMORY_TOLERANCE {
+                self.fail(format!(
+                    "46: node {node} holds {} bytes, and its budget is {MEMORY_BUDGET}",
+                    MEMORY_USED.get()
+                ));
+            }
+        }
+    }
+
+    /// Runs the script in place of the fault phase. The disks stay limited afterwards.
+    pub fn run_storage_script(&mut self) {
+        self.enter_phase(Phase::Script);
+        let (mut rng, is_large) = (self.fault_rng.fork(), self.swarm.checkpoints.memory_budget == MEMORY_BUDGET);
+        let value_bytes = if is_large { 16 << 10 } else { *rng.pick(&[100, 4_200]) };
+        let key_count = if is_large { LARGE_STATE_BYTES / value_bytes } else { rng.between(10, 60) } as u16;
+        let mut script = Script { world: self, rng, value_bytes, key_count, values: BTreeMap::new() };
+        match script.run(is_large) {
+            Ok(()) => self.enter_phase(Phase::Healing),
+            Err(error) => self.fail(error),
+        }
+    }
+}
+
+struct Script<'a> {
+    world: &'a mut World,
+    rng: Rng,
+    value_bytes: u64,
+    key_count: u16,
+    /// The byte of which the value of each key consists.
+    values: BTreeMap<u16, u8>,
+}
+
+impl Script<'_> {
+    fn run(&mut self, is_large: bool) -> Result<()> {
+        self.await_all("the feature level is raised", |process| process.core.order.level() == FEATURE_LEVEL)?;
+        self.world.stats.large_states += u64::from(is_large);
+        let has_peers = self.world.swarm.voter_count > 1;
+        match self.rng.below(4) {
+            0 if has_peers => self.transfer_from_damaged_members()?,
+            1 if has_peers => self.fill_beside_full_disk()?,
+            2 => self.fill_and_delete_consul_keys().and_then(|()| self.fill())?,
+            _ => self.fill()?,
+        }
+        for _ in 0..self.rng.between(1, 3) {
+            for _ in 0..self.rng.below(20) {
+                let key = self.random_key();
+                self.put(key)?;
+            }
+            match self.rng.below(5) {
+                0 => self.lose_history()?,
+                1 if self.has_leaf_per_key() => self.lose_key()?,
+                number => self.damage_all_members(number % 2 == 0)?,
+            }
+        }
+        self.delete_everything()
+    }
+
+    fn random_key(&mut self) -> u16 {
+        self.rng.below(self.key_count.into()) as u16
+    }
+
+    fn has_leaf_per_key(&self) -> bool {
+        self.value_bytes > 4096
+    }
+
+    fn fill(&mut self) -> Result<()> {
+        (0..self.key_count).try_for_each(|key| self.put(key))
+    }
+
+    /// One follower's log has room, but its checkpoints have none.
+    fn fill_beside_full_disk(&mut self) -> Result<()> {
+        let follower = self.follower()?;
+        self.world.machines[follower].disk.options.are_pages_full = true;
+        self.fill()?;
+        self.world.machines[follower].disk.options.are_pages_full = false;
+        self.check_keys(None)
+    }
+
+    /// Invariant 47: disk space comes back.
+    fn delete_everything(&mut self) -> Result<()> {
+        (0..self.key_count).step_by(8).try_for_each(|key| self.delete(key..key + 8))?;
+        self.put(0)?;
+        let leader = self.leader()?;
+        self.write(Op::Compact { revision: self.process(leader).core.apply.machine().kv().revision() })?;
+        self.wait("47: the directories shrink", |world| {
+            world.machines.iter().all(|machine| machine.disk.allocated_bytes() <= EMPTY_DIRECTORY_BYTES)
+        })
+        .map_err(|error| {
+            let sizes = self.world.machines.processes().map(|(node, process)| {
+                let (disk, core) = (&self.world.machines[node].disk, &process.core);
+                (
+                    disk.allocated_bytes(),
+                    core.store.log().next_file(),
+                    core.order.volume().checkpoints.used_bytes.read(),
+                )
+            });
+            anyhow!("{error}bytes, segments and checkpoint bytes: {:?}", Vec::from_iter(sizes))
+        })?;
+        self.check_keys(None)
+    }
+
+    fn wait(&mut self, goal: &str, condition: impl Fn(&World) -> bool) -> Result<()> {
+        self.world.log(|| format!("waiting until {goal}"));
+        let deadline = self.world.now.plus(STEP_TIMEOUT);
+        while !condition(self.world) {
+            ensure!(self.world.step() && self.world.now < deadline, "{goal}: timed out; {}", self.world.busy_reason());
+        }
+        Ok(())
+    }
+
+    fn sleep(&mut self, millis: u64) -> Result<()> {
+        let end = self.world.now.plus(Nanos::from_millis(millis));
+        self.wait("the pause ends", |world| world.now >= end)
+    }
+
+    /// Waits until `condition` holds on all members that the script has not stopped.
+    fn await_all(&mut self, goal: &str, condition: impl Fn(&Process) -> bool) -> Result<()> {
+        self.wait(goal, |world| {
+            world.machines.iter().all(|machine| !machine.should_run || machine.process.as_ref().is_some_and(&condition))
+        })
+    }
+
+    fn process(&self, node: NodeId) -> &Process {
+        self.world.machines[node].process.as_ref().expect("the node is running")
+    }
+
+    fn leader(&mut self) -> Result<NodeId> {
+        self.wait("44: a leader is elected", |world| world.leader().is_some())?;
+        Ok(self.world.leader().expect("checked above"))
+    }
+
+    fn follower(&mut self) -> Result<NodeId> {
+        Ok(NodeId(self.leader()?.0 % 3 + 1))
+    }
+}

@@ -1,0 +1,121 @@
+//! The script's writes and reads.
+
+use anyhow::{Result, bail, ensure};
+use quorate_base::{Nanos, NodeId};
+use quorate_pipeline::message::{EdgeIn, Proposals};
+use quorate_realms::catalog::ops::Verb;
+use quorate_realms::catalog::records::Entry;
+use quorate_realms::kv::ops::{self, Delete, Op, Put, Query, Range};
+use quorate_realms::reply::Reply;
+use quorate_realms::{QueryBudget, Status, catalog};
+use quorate_state::{Envelope, RealmId};
+
+use super::Script;
+use crate::machine::Process;
+
+pub fn key_bytes(key: u16) -> Vec<u8> {
+    format!("k{key:04}").into()
+}
+
+impl Script<'_> {
+    /// Proposes a command, and waits until the leader has applied it. Repeats it if that node restarts.
+    fn submit(&mut self, realm: RealmId, kind: u8, payload: &[u8]) -> Result<()> {
+        loop {
+            let node = self.leader()?;
+            let process = self.world.machines[node].process.as_mut().expect("the leader is running");
+            let (origin, sequence, mut commands) =
+                (process.in_flight[0].origin, process.in_flight[0].next_sequence, Vec::new());
+            process.in_flight[0].next_sequence += 1;
+            Envelope { realm: realm as u8, kind, origin, sequence, ..Envelope::default() }
+                .write(payload, &mut commands);
+            process.edges[0].to_order.send(EdgeIn::Proposals(Proposals {
+                origin,
+                first_sequence: sequence,
+                count: 1,
+                commands,
+            }));
+            self.world.wake(node, Nanos(0));
+            let is_applied =
+                |process: &Process| process.core.apply.machine().core().applied_sequence(origin) >= sequence;
+            self.wait("44: a write is applied", |world| world.machines[node].process.as_ref().is_none_or(is_applied))?;
+            if self.world.machines[node].process.is_some() {
+                return Ok(());
+            }
+        }
+    }
+
+    pub fn write(&mut self, op: Op) -> Result<()> {
+        self.submit(RealmId::Kv, ops::WRITE, &op.encode())
+    }
+
+    pub fn put(&mut self, key: u16) -> Result<()> {
+        let byte = self.rng.next_u64() as u8;
+        self.values.insert(key, byte);
+        self.write(Op::Put(Put { key: key_bytes(key), value: vec![byte; self.value_bytes as usize], ..Put::default() }))
+    }
+
+    pub fn delete(&mut self, keys: std::ops::Range<u16>) -> Result<()> {
+        self.values.retain(|key, _| !keys.contains(key));
+        self.write(Op::Delete(Delete { key: key_bytes(keys.start), end: key_bytes(keys.end), ..Delete::default() }))
+    }
+
+    pub fn fill_and_delete_consul_keys(&mut self) -> Result<()> {
+        for (verb, value) in [(Verb::Set, vec![1; self.value_bytes as usize]), (Verb::Delete, Vec::new())] {
+            for key in 0..self.key_count {
+                let mut payload = vec![0, 0]; // No flags, and no caller.
+                catalog::ops::Op::Key(verb, &key_bytes(key), Entry { value: &value, ..Entry::default() })
+                    .write(&mut payload);
+                self.submit(RealmId::Catalog, catalog::ops::WRITE, &payload)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads a key with blocking calls, as a long range does. Returns the status and the body of the reply.
+    pub fn read(&mut self, node: NodeId, key: u16, revision: u64) -> Result<(Status, Vec<u8>)> {
+        let (query, mut reply) =
+            (Query::Range(Range { key: key_bytes(key), revision, ..Range::default() }).encode(), Vec::new());
+        for _ in 0..1_000 {
+            let Some(process) = &self.world.machines[node].process else {
+                bail!("44: a read of key {key} stopped node {node}")
+            };
+            let mut budget = QueryBudget { visits: usize::MAX, resume: None };
+            if process.core.apply.machine().try_read_step(RealmId::Kv as u8, &query, &mut budget, &mut reply).is_some()
+            {
+                let Reply { status, body, .. } = Reply::decode(&mut &reply[..]).expect("the reply is complete");
+                return Ok((status, body.into()));
+            }
+            self.sleep(10)?;
+        }
+        bail!("44: node {node} does not repair key {key}")
+    }
+
+    pub fn await_applied(&mut self) -> Result<()> {
+        self.write(Op::Delete(Delete { key: b"none".into(), ..Delete::default() }))?;
+        let index = self.world.oracles.commit_index();
+        self.await_all("44: all members serve", |process| process.core.apply.applied() >= index)
+    }
+
+    /// Invariants 44 and 45: each member returns the value of each key, and an error for `lost_key`.
+    pub fn check_keys(&mut self, lost_key: Option<u16>) -> Result<()> {
+        self.await_applied()?;
+        for node in self.world.machines.members() {
+            for (key, byte) in self.values.clone() {
+                let (status, body) = self.read(node, key, 0)?;
+                let record = [key_bytes(key), vec![byte; self.value_bytes as usize]].concat();
+                let is_correct = match lost_key == Some(key) {
+                    true => status == Status::Lost,
+                    false => body.windows(record.len()).any(|bytes| bytes == record),
+                };
+                ensure!(is_correct, "45: node {node} has a wrong reply for key {key}, with the status {status:?}");
+            }
+            let count = self.process(node).core.apply.machine().kv().counts().0;
+            ensure!(
+                count == self.values.len() as u64,
+                "45: node {node} has {count} keys instead of {}",
+                self.values.len()
+            );
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,201 @@
+//! The episodes that damage checkpoints.
+
+use anyhow::{Result, ensure};
+use quorate_base::checksum::hash64;
+use quorate_base::ports::File;
+use quorate_base::{Nanos, NodeId};
+use quorate_journal::pages::{Root, locate};
+use quorate_pipeline::message::{AdminRequest, LossReport};
+use quorate_realms::Status;
+use quorate_state::RealmId;
+use quorate_state::checkpoint::{IndexScan, IndexedLeaf, ReadTask};
+
+use super::Script;
+use super::client::key_bytes;
+use crate::disk::VirtualDisk;
+use crate::machine::{CLUSTER, Process};
+
+const KEYS_TABLE: [u8; 2] = [RealmId::Kv as u8, 0];
+
+/// Damages the first copy of a checkpoint's index, and the leaves and history blocks for which `is_hit` returns true.
+pub fn damage_checkpoint(disk: &mut VirtualDisk, root_file: File, mut is_hit: impl FnMut(&IndexedLeaf) -> bool) {
+    let bytes = &disk.contents()[&root_file];
+    let Some((_, root)) = bytes.chunks((bytes.len() / 2).max(1)).find_map(|half| Root::decode_half(CLUSTER, half))
+    else {
+        return;
+    };
+    let (mut scan, mut offsets) = (IndexScan::new(&root.manifest).expect("the root is intact"), Vec::new());
+    while scan.step(|leaf, _| offsets.extend(is_hit(leaf).then(|| leaf.offset()))) == Ok(false) {
+        while let Some(read) = scan.next_read() {
+            let read_intact = |file, offset, buf: &mut [u8]| disk.extent_store.read_intact(file, offset, buf);
+            let bytes = quorate_storage::read_blocking(&root, read.offset, read.len, read_intact);
+            scan.on_read(&read, &bytes).expect("the extents are intact");
+            offsets.push(read.offset);
+        }
+    }
+    for offset in offsets {
+        let (file, start) =
+            locate(root.extent(offset / root.extent_bytes).expect("it is in use").slot, root.extent_bytes);
+        let position = start + offset % root.extent_bytes;
+        if disk.extent_store.damaged_bytes().insert((file, position)) {
+            disk.flip_bit(file, position, 0);
+        }
+    }
+}
+
+fn lost_count(process: &Process) -> u64 {
+    process.core.order.volume().checkpoints.lost_ranges.read()
+}
+
+impl Script<'_> {
+    /// Makes all members drop their logs, and waits until no more checkpoints follow.
+    fn recycle_logs(&mut self) -> Result<()> {
+        self.await_applied()?;
+        let index = self.world.oracles.commit_index();
+        let is_recycled = |process: &Process| process.replica().durable_base() >= index;
+        for _ in 0..50 {
+            let nodes = self
+                .world
+                .machines
+                .ids_where(|machine| machine.process.as_ref().is_some_and(|process| !is_recycled(process)));
+            if nodes.is_empty() {
+                break;
+            }
+            nodes.into_iter().for_each(|node| self.world.defragment(node));
+            if self.world.machines.members().len() < self.world.swarm.voter_count.into() {
+                (0..40).try_for_each(|_| self.await_applied())?; // The others retain some log for an absent member.
+            }
+            self.sleep(500)?;
+        }
+        self.await_all("47: the logs are recycled", is_recycled)
+    }
+
+    /// Damages all checkpoints of all members. If `stops` is set, they are down meanwhile, and their root files are damaged too.
+    fn damage(&mut self, stops: bool, mut is_hit: impl FnMut(NodeId, &IndexedLeaf) -> bool) {
+        for node in self.world.machines.members() {
+            if stops {
+                self.world.kill(node, true);
+                self.world.start_after(node, Nanos::from_millis(self.rng.below(200)));
+            }
+            let disk = &mut self.world.machines[node].disk;
+            for file in disk.snapshot_files() {
+                damage_checkpoint(disk, file, |leaf| is_hit(node, leaf));
+                if stops && !disk.corrupted_files.contains(&file) {
+                    disk.flip_bit(file, self.rng.below(disk.contents()[&file].len() as u64 + 1), 0);
+                }
+            }
+        }
+    }
+
+    /// Damages random leaves, but spares each record on one member. The small tables have a copy in the index, and are not spared.
+    fn damage_randomly(&mut self, stops: bool) {
+        let (members, has_leaf_per_key, mut rng) =
+            (self.world.machines.members(), self.has_leaf_per_key(), self.rng.fork());
+        let key_chance = if has_leaf_per_key { 8.0 / f64::from(self.key_count) } else { 0.5 };
+        self.damage(stops, |node, leaf| {
+            let spared_node = |key| members[hash64(key) as usize % members.len()];
+            match leaf.leaf_request().id {
+                KEYS_TABLE => {
+                    spared_node(if has_leaf_per_key { leaf.first_key() } else { &[] }) != node && rng.chance(key_chance)
+                }
+                _ if leaf.first_history_entry().is_some() => stops && spared_node(leaf.first_key()) != node,
+                [realm, _] => realm <= RealmId::Kv as u8 && rng.chance(0.5),
+            }
+        });
+    }
+
+    fn await_repairs(&mut self) -> Result<()> {
+        self.check_keys(None)?;
+        self.recycle_logs()?;
+        self.await_all("44: the damage is repaired", |process| {
+            process.core.order.volume().checkpoints.damaged_extents.read() == 0
+        })
+    }
+
+    fn received_bytes(&self) -> u64 {
+        self.world
+            .machines
+            .processes()
+            .map(|(_, process)| process.core.order.volume().checkpoints.received_bytes.read())
+            .sum()
+    }
+
+    /// Invariant 44: the members repair each other without a restart, and without fetching a checkpoint.
+    pub(super) fn damage_all_members(&mut self, stops: bool) -> Result<()> {
+        self.recycle_logs()?;
+        self.damage_randomly(stops);
+        self.world.stats.damage_rounds += 1;
+        let (halts, received_bytes) = (self.world.stats.halts, self.received_bytes());
+        self.check_keys(None)?;
+        ensure!(self.world.stats.halts == halts, "44: damage has restarted a node");
+        ensure!(stops || self.received_bytes() == received_bytes, "44: damage has made a node fetch a checkpoint");
+        self.await_repairs()
+    }
+
+    /// Invariant 44: a transfer does not start again when it meets damage.
+    pub(super) fn transfer_from_damaged_members(&mut self) -> Result<()> {
+        let node = self.follower()?;
+        self.world.kill(node, false);
+        self.world.machines[node].should_run = false;
+        self.fill()?;
+        self.recycle_logs()?;
+        self.damage_randomly(false);
+        self.world.stats.damaged_transfers += 1;
+        self.world.machines[node].should_run = true;
+        self.world.start_after(node, Nanos(0));
+        self.await_applied()?;
+        let (received_bytes, state_bytes) = (self.received_bytes(), self.process(node).core.apply.machine().size().1);
+        ensure!(
+            received_bytes < state_bytes / 4 * 5 + 4096,
+            "44: a state of {state_bytes} bytes took {received_bytes} to transfer"
+        );
+        self.await_repairs()
+    }
+
+    /// Invariant 45: a key without an intact copy affects no other key.
+    pub(super) fn lose_key(&mut self) -> Result<()> {
+        let key = self.random_key();
+        self.put(key)?;
+        self.recycle_logs()?;
+        self.damage(true, |_, leaf| leaf.leaf_request().id == KEYS_TABLE && leaf.first_key() == key_bytes(key));
+        self.check_keys(Some(key))?;
+        self.await_all("45: the loss is reported", |process| lost_count(process) == 1)?;
+        self.put(key)?; // The leader must reject this.
+        self.check_keys(Some(key))?;
+        self.values.remove(&key);
+        self.drop_losses()
+    }
+
+    /// Invariant 45: the keys remain readable and writable without their history.
+    pub(super) fn lose_history(&mut self) -> Result<()> {
+        self.put(0)?;
+        self.recycle_logs()?;
+        let leader = self.leader()?;
+        let kv = self.process(leader).core.apply.machine().kv();
+        let old_revision = Some(kv.revision() - 1).filter(|revision| *revision >= kv.compact_revision());
+        self.damage(true, |_, leaf| leaf.first_history_entry().is_some());
+        self.await_all("45: the loss is reported", |process| lost_count(process) == 1)?;
+        self.put(0)?;
+        self.delete(1..3)?;
+        self.check_keys(None)?;
+        if let Some(revision) = old_revision {
+            ensure!(self.read(leader, 0, revision)?.0 == Status::Lost, "45: a lost version is readable");
+        }
+        self.drop_losses()
+    }
+
+    fn drop_losses(&mut self) -> Result<()> {
+        let leader = self.leader()?;
+        let process = self.world.machines[leader].process.as_mut().expect("the leader is running");
+        let LossReport { losses, blocked_command } = process.core.order.status(Nanos(0)).loss_report;
+        let ranges = losses.into_iter().map(|loss| loss.range).collect();
+        process.admin.requests.send((u64::MAX, AdminRequest::Drop(ranges, blocked_command)));
+        self.world.wake(leader, Nanos(0));
+        self.await_all("45: the loss is dropped", |process| lost_count(process) == 0)?;
+        self.world.stats.dropped_losses += 1;
+        if self.rng.chance(0.5) {
+            self.damage(true, |_, _| false);
+        }
+        self.await_repairs()
+    }
+}
