@@ -15,7 +15,6 @@ pub mod payloads;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use payloads::{SECRET, USER_ADD, multi};
@@ -32,19 +31,19 @@ const VALUE_BYTES: usize = 500_000;
 #[test]
 #[ignore = "slow: keeps two cores busy for 20 seconds"]
 fn all_attacks_at_once_stay_within_the_memory() {
-    run_attacks(quorate(&[]), 4_000, 10);
+    run_attacks(4_000, 10);
 }
 
 #[test]
 #[ignore = "manual: needs an optimised server and a quiet machine"]
 fn all_attacks_at_once_do_not_delay_a_well_behaved_client() {
-    let report = run_attacks(std::env::var("QUORATE_PROGRAM").map_or_else(|_| quorate(&[]), Command::new), 200_000, 60);
+    let report = run_attacks(200_000, 60);
     assert_eq!(report["client"]["errors"], json!([]));
     assert!(report["client"]["p99_us"].as_u64().unwrap() < 100_000, "the p99 exceeds 100 ms");
 }
 
-fn start_cluster(program: Command) -> Cluster {
-    let cluster = Cluster::start_with(program, &[]);
+fn start_cluster() -> Cluster {
+    let cluster = Cluster::start_with(quorate(&[]), &[]);
     let token_file = cluster.dir.join("consul-token");
     std::fs::write(&token_file, SECRET).unwrap();
     cluster.kill(&[1, 2, 3]);
@@ -58,8 +57,8 @@ fn start_cluster(program: Command) -> Cluster {
     cluster
 }
 
-fn run_attacks(program: Command, keys: usize, seconds: u64) -> Value {
-    let mut cluster = start_cluster(program);
+fn run_attacks(keys: usize, seconds: u64) -> Value {
+    let mut cluster = start_cluster();
     let (seconds, values_mib) = (env_or("QUORATE_SECONDS", seconds), env_or("QUORATE_VALUES_MIB", 20));
     let leader = cluster.node(cluster.leader());
     let doors = BTreeMap::from(["etcd", "consul", "zk"].map(|door| (door, leader.address(door))));

@@ -53,9 +53,9 @@ fn build_dir() -> PathBuf {
     test_program.ancestors().nth(2).unwrap().to_owned()
 }
 
-/// The `quorate` binary that Cargo has built with the running test.
+/// The `quorate` binary that Cargo has built with the running test, unless `QUORATE_PROGRAM` names another one.
 pub fn program() -> PathBuf {
-    let program = build_dir().join("quorate");
+    let program = std::env::var_os("QUORATE_PROGRAM").map_or_else(|| build_dir().join("quorate"), PathBuf::from);
     assert!(program.exists(), "{} does not exist; run `cargo build` first", program.display());
     program
 }

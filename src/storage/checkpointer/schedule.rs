@@ -10,6 +10,9 @@ const LARGE_RECORD_BYTES: u64 = 700;
 /// The disk bandwidth that checkpoints may always use.
 const BASELINE_BYTES_PER_SEC: u64 = 16 << 20;
 
+/// Under heavy load, the interval may be this multiple of `CheckpointLimits::log_bytes`.
+const LONG_INTERVAL_FACTOR: u64 = 4;
+
 #[derive(Default)]
 pub struct Schedule {
     limits: CheckpointLimits,
@@ -71,7 +74,11 @@ impl Schedule {
         let baseline_bytes = now.since(self.started_at).as_millis().saturating_mul(BASELINE_BYTES_PER_SEC / 1000);
         let is_cheap = bytes >= records * LARGE_RECORD_BYTES
             || dirty.bytes <= (log_bytes / 2 * 3).min(bytes / 4).saturating_add(baseline_bytes);
-        bytes >= self.limits.large_state_bytes && is_replay_slow && is_cheap
+        // A checkpoint writes each update twice, as a leaf and as history. If the tables are small, a longer interval saves most of
+        // that, because each leaf changes several times in it.
+        let long_interval_bytes = self.limits.log_bytes.saturating_mul(LONG_INTERVAL_FACTOR);
+        let should_wait = bytes.max(log_bytes) < long_interval_bytes && dirty.bytes + log_bytes > baseline_bytes;
+        bytes >= self.limits.large_state_bytes && is_replay_slow && is_cheap && !should_wait
     }
 
     /// When the next checkpoint may begin, or `Nanos::MAX` if none is due.
@@ -99,5 +106,26 @@ impl Schedule {
         self.not_before = now.plus(backoff.clamp(Nanos::from_millis(1_000), Nanos::from_millis(30_000)));
         self.is_requested = true;
         self.active_index = Index(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_state::table::DirtyStats;
+
+    use super::*;
+
+    #[test]
+    fn small_tables_get_fewer_checkpoints_under_heavy_load() {
+        for (table_mib, log_mib, seconds, is_due) in
+            [(500, 300, 6, false), (500, 300, 60, true), (500, 1024, 20, true), (4000, 300, 6, true)]
+        {
+            let mut schedule = Schedule::new(CheckpointLimits::default());
+            let (dirty, table_size) =
+                (DirtyStats { leaves: 75_000, bytes: 300 << 20 }, (table_mib << 10, table_mib << 20));
+            let progress = StateProgress { log_bytes: log_mib << 20, dirty, table_size, ..StateProgress::default() };
+            schedule.on_progress(Nanos::from_millis(seconds * 1000), progress);
+            assert_eq!(schedule.due_at() < Nanos::MAX, is_due, "{table_mib} MiB, {log_mib} MiB in {seconds} s");
+        }
     }
 }

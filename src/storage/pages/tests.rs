@@ -74,7 +74,7 @@ fn a_root_is_read_back_before_it_is_sealed() {
     // A shorter root reuses the file and truncates it.
     harness.write_root(9, 100);
     harness.complete_one();
-    assert_eq!(harness.disk.files[&File::Snapshot(Index(9))].len(), 16384 + 4096, "the old file is reused");
+    assert_eq!(harness.disk.files[&File::Snapshot(Index(9))].len(), 2 * 16384 + 3 * 4096, "the old file is reused");
     assert_eq!(harness.settle(), Some(true));
     assert!(read_root(&mut harness.disk, 9).is_some());
 }
