@@ -165,9 +165,13 @@ impl Callers {
         let command_bytes_max =
             swarm.params.batch_max().min(quorate_doors::native::wire::BODY_MAX as usize + 512) - 1024;
         let workload = Workload {
-            bulk_count_max: if rng.chance(0.7) { 0 } else { (command_bytes_max as u64 / 100).min(600) },
+            bulk_count_max: if rng.chance(0.7) || !swarm.has_large_requests {
+                0
+            } else {
+                (command_bytes_max as u64 / 100).min(600)
+            },
             command_bytes_max,
-            large_value_chance: if rng.chance(0.5) { 0.0 } else { 0.3 },
+            large_value_chance: if rng.chance(0.5) || !swarm.has_large_requests { 0.0 } else { 0.3 },
             session_chance: *rng.pick(&[0.0, 0.5, 1.0]),
             pipeline_depth: rng.between(1, 12) as usize,
         };

@@ -15,8 +15,9 @@ use quorate_pipeline::stage_group::Ports;
 use quorate_pipeline::stages::{LastTurns, Stages};
 
 use crate::callers::Callers;
+use crate::faults::SwarmConfig;
 use crate::run::Scenario;
-use crate::world::{CALLERS_SEED_SALT, World};
+use crate::world::World;
 
 /// Probability that a runnable thread is skipped in one turn.
 const SKIP_CHANCE: f64 = 0.3;
@@ -166,18 +167,24 @@ impl World {
         world
     }
 
-    /// Like `with_cores`, but several times cheaper. Has only the doors that read from views, at most three voters, no huge commands,
-    /// and a short fault phase.
+    /// Like `with_cores`, but several times cheaper. Has only the doors that read from views, one or three voters, few large requests,
+    /// and a short, dense fault phase.
     pub fn with_edges(seed: u64) -> World {
-        let mut rng = Rng::new(seed);
-        let is_small = |seed: &u64| {
-            let swarm = Callers::random_swarm(&mut Rng::new(seed ^ CALLERS_SEED_SALT));
-            swarm.voter_count <= 3 && swarm.params.segment_bytes < 1 << 20
+        let mut rng = Rng::new(seed ^ 0xed6e << 32);
+        let (voter_count, has_etcd_clients) = (*rng.pick(&[1, 3]), rng.chance(0.3));
+        let is_small = |swarm: &SwarmConfig| swarm.voter_count == voter_count && swarm.params.segment_bytes < 1 << 20;
+        let swarm = SwarmConfig {
+            has_etcd_clients,
+            has_zk_clients: !has_etcd_clients,
+            cores: *rng.pick(&[2, 3, 4, 4, 8]),
+            fault_count: 10,
+            fault_interval_us: rng.between(40_000, 140_000),
+            fault_phase_max: Nanos::from_millis(2_000),
+            has_large_requests: rng.chance(0.1),
+            ..std::iter::repeat_with(|| Callers::random_swarm(&mut rng))
+                .find(is_small)
+                .expect("the iterator never ends")
         };
-        let seed = std::iter::repeat_with(|| rng.below(1 << 60) * 3 + 2).find(is_small).expect("the seeds never end");
-        let mut world = World::with_callers(seed, *rng.pick(&[Scenario::Native, Scenario::Native, Scenario::Etcd]));
-        world.swarm.cores = *rng.pick(&[2, 3, 4, 4, 8, 8]);
-        world.swarm.fault_phase_max = Nanos::from_millis(2_000);
-        world
+        World::from_swarm_with_callers(seed, swarm, rng)
     }
 }

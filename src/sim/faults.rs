@@ -161,6 +161,8 @@ pub struct SwarmConfig {
     /// Whether the world has ZooKeeper clients in addition to native clients. Quotas are then enforced.
     pub has_zk_clients: bool,
     pub has_etcd_clients: bool,
+    /// Whether callers may send large values, and hundreds of keys in one request.
+    pub has_large_requests: bool,
     pub has_consul_clients: bool,
     /// Whether the nodes serve Consul's DNS interface.
     pub has_dns: bool,
@@ -327,6 +329,7 @@ impl SwarmConfig {
             has_etcd_clients: false,
             has_consul_clients: false,
             has_dns: false,
+            has_large_requests: true,
             cores: 1,
             enabled_faults,
         }

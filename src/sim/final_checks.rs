@@ -19,7 +19,9 @@ impl World {
     }
 
     pub fn has_converged(&self) -> bool {
-        self.busy_reason().is_empty()
+        // The first condition only saves the time to format a reason.
+        self.machines.replicas().all(|replica| replica.last_index() == replica.commit())
+            && self.busy_reason().is_empty()
     }
 
     /// Describes why the cluster has not converged. Returns an empty string if it has.

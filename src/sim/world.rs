@@ -39,7 +39,7 @@ const BUSY_TURNS_MAX: u32 = 20_000;
 /// The salt for the seeds of worlds with session clients, which makes them differ from plain worlds.
 const SESSIONS_SEED_SALT: u64 = 0x7a6b << 32;
 /// The salt for the seeds of worlds with `Callers`, the simulated clients of the doors.
-pub(super) const CALLERS_SEED_SALT: u64 = 0x6b76 << 32;
+const CALLERS_SEED_SALT: u64 = 0x6b76 << 32;
 /// The number of extra machines that may join the initial members.
 pub const SPARE_MACHINES: u8 = 2;
 
@@ -150,6 +150,10 @@ impl World {
         if scenario == Scenario::FirstSeconds {
             swarm.adapt_to_first_seconds();
         }
+        World::from_swarm_with_callers(seed, swarm, rng)
+    }
+
+    pub(super) fn from_swarm_with_callers(seed: u64, swarm: SwarmConfig, mut rng: Rng) -> World {
         let callers = Callers::new(&mut rng, &swarm);
         let mut world = World::from_swarm(seed, swarm, rng);
         for index in callers.machines() {

@@ -91,7 +91,7 @@ impl Script<'_> {
     }
 
     pub fn await_applied(&mut self) -> Result<()> {
-        self.write(Op::Delete(Delete { key: b"none".into(), ..Delete::default() }))?;
+        self.submit(RealmId::Kv, ops::SET_BUDGET, &quorate_realms::kv::BUDGET_DEFAULT.to_le_bytes())?; // This changes nothing.
         let index = self.world.oracles.commit_index();
         self.await_all("44: all members serve", |process| process.core.apply.applied() >= index)
     }
