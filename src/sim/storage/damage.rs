@@ -91,14 +91,19 @@ impl Script<'_> {
     fn damage_randomly(&mut self, stops: bool) {
         let (members, has_leaf_per_key, mut rng) =
             (self.world.machines.members(), self.has_leaf_per_key(), self.rng.fork());
+        let voter_count = self.world.swarm.voter_count;
         let key_chance = if has_leaf_per_key { 8.0 / f64::from(self.key_count) } else { 0.5 };
         self.damage(stops, |node, leaf| {
-            let spared_node = |key| members[hash64(key) as usize % members.len()];
+            // Damage may stay unnoticed until a later episode, so each record is always spared on the same member.
+            let may_damage = |key| {
+                let spared_node = NodeId((hash64(key) % u64::from(voter_count)) as u8 + 1);
+                spared_node != node && members.contains(&spared_node)
+            };
             match leaf.leaf_request().id {
                 KEYS_TABLE => {
-                    spared_node(if has_leaf_per_key { leaf.first_key() } else { &[] }) != node && rng.chance(key_chance)
+                    may_damage(if has_leaf_per_key { leaf.first_key() } else { &[] }) && rng.chance(key_chance)
                 }
-                _ if leaf.first_history_entry().is_some() => stops && spared_node(leaf.first_key()) != node,
+                _ if leaf.first_history_entry().is_some() => stops && may_damage(leaf.first_key()),
                 [realm, _] => realm <= RealmId::Kv as u8 && rng.chance(0.5),
             }
         });
