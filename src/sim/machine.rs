@@ -103,7 +103,7 @@ pub struct Process {
     pub in_flight: Vec<InFlight>,
     pub edges: Vec<EdgeChannels>,
     /// The production edge stages with their doors. Only worlds with clients that speak a real protocol have them.
-    real_edges: Vec<Edge>,
+    pub real_edges: Vec<Edge>,
     /// The number of accepted connections. The real edges get them in turn.
     accept_count: usize,
     /// The simulated threads that run the stages, or `None` if the machine has only one core.

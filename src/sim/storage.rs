@@ -129,6 +129,9 @@ impl Script<'_> {
                 number => self.damage_all_members(number % 2 == 0)?,
             }
         }
+        if self.world.swarm.cores > 1 {
+            self.open_many_watches()?;
+        }
         self.delete_everything()
     }
 

@@ -413,7 +413,7 @@ impl World {
 
     // Running the nodes' processes.
 
-    fn deliver(&mut self, node: NodeId, io_event: IoEvent) {
+    pub(super) fn deliver(&mut self, node: NodeId, io_event: IoEvent) {
         let now = self.now;
         let machine = &mut self.machines[node];
         if machine.paused_until > now {

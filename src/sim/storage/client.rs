@@ -1,17 +1,22 @@
 //! The script's writes and reads.
 
+use std::sync::Arc;
+
 use anyhow::{Result, bail, ensure};
-use quorate_base::{Nanos, NodeId};
+use quorate_base::{ConnId, Nanos, NodeId};
+use quorate_doors::native::wire::{Hello, RequestKind, put_frame};
+use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::message::{EdgeIn, Proposals};
 use quorate_realms::catalog::ops::Verb;
 use quorate_realms::catalog::records::Entry;
-use quorate_realms::kv::ops::{self, Delete, Op, Put, Query, Range};
+use quorate_realms::kv::ops::{self, Delete, HistoryQuery, Op, Put, Query, Range};
 use quorate_realms::reply::Reply;
 use quorate_realms::{QueryBudget, Status, catalog};
 use quorate_state::{Envelope, RealmId};
 
 use super::Script;
-use crate::machine::Process;
+use crate::machine::{IoEvent, Process};
+use crate::net::{OwnedNetEvent, address, caller_id};
 
 pub fn key_bytes(key: u16) -> Vec<u8> {
     format!("k{key:04}").into()
@@ -68,6 +73,40 @@ impl Script<'_> {
                 self.submit(RealmId::Catalog, catalog::ops::WRITE, &payload)?;
             }
         }
+        Ok(())
+    }
+
+    /// Invariant 46: the keys of the open watches fit into the memory for clients.
+    pub fn open_many_watches(&mut self) -> Result<()> {
+        const LIMIT_BYTES: usize = 256 << 10;
+        const KEY_BYTES: usize = 4_000;
+        let node = self.leader()?;
+        let edges = &mut self.world.machines[node].process.as_mut().expect("the leader is running").real_edges;
+        let account = Arc::new(MemoryAccount::new(LIMIT_BYTES, edges.len()));
+        edges.iter_mut().enumerate().for_each(|(id, edge)| edge.set_account(account.clone(), id));
+        // The network does not know these connections, and drops their responses.
+        for conn in (100..140).map(|slot| ConnId { slot, generation: 1 }) {
+            let mut bytes = Vec::new();
+            put_frame(
+                &mut bytes,
+                RequestKind::Hello as u8,
+                0,
+                &Hello { session: 0, ttl_ms: 0, last_seen_revision: 0 }.encode(),
+            );
+            for id in 1..=4 {
+                let query = HistoryQuery { key: vec![self.rng.next_u64() as u8; KEY_BYTES], ..HistoryQuery::default() };
+                put_frame(&mut bytes, RequestKind::Watch as u8, id, &query.encode());
+            }
+            for event in
+                [OwnedNetEvent::Accepted { conn, from: address(caller_id(0)) }, OwnedNetEvent::Bytes { conn, bytes }]
+            {
+                self.world.deliver(node, IoEvent::Net(event));
+            }
+            self.sleep(2)?;
+        }
+        self.sleep(200)?;
+        let count: u64 = self.process(node).real_edges.iter().map(|edge| edge.counters().native_watches.read()).sum();
+        ensure!((1..=LIMIT_BYTES / KEY_BYTES).contains(&(count as usize)), "46: node {node} has {count} large watches");
         Ok(())
     }
 
