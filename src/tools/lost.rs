@@ -39,6 +39,11 @@ pub fn run(args: &Args) -> Result<ExitCode> {
     for range in json::items(&list["ranges"]) {
         println!("lost: {}; records: {}", range["text"].as_str().unwrap_or_default(), range["records"]);
     }
+    if list["has_history"] == true {
+        println!(
+            "No checkpoint can be written until the old versions are dropped. All writes stop once the log is full."
+        );
+    }
     if let Some(index) = list["blocked_batch"].as_u64() {
         println!(
             "All writes wait, because batch {index} needs these keys. If it was applied before a restart, conditional writes from \
@@ -48,7 +53,7 @@ pub fn run(args: &Args) -> Result<ExitCode> {
     match list["objection"].as_str() {
         Some(objection) => println!("They cannot be dropped now: {objection}"),
         None => println!(
-            "Restore a backup, or delete all keys in these ranges with --drop {}",
+            "Restore a backup, or delete all that is listed above with --drop {}",
             list["id"].as_str().unwrap_or_default()
         ),
     }

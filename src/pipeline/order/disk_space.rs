@@ -45,7 +45,9 @@ impl SpaceMonitor {
     }
 
     pub fn set_log_full(&mut self, now: Nanos, is_log_full: bool) {
-        if is_log_full {
+        if is_log_full && self.volume.checkpoints.lost_ranges.read() > 0 {
+            tracing::error!("the log is full, and lost data may prevent a checkpoint; see `quorate lost`");
+        } else if is_log_full {
             tracing::warn!("the log is full; writes wait until a checkpoint is finished");
         } else {
             tracing::warn!("the log has free space again");

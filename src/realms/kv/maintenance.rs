@@ -280,8 +280,12 @@ impl Kv {
             && self.store.history_bytes() >= self.history_bytes_max
             && can_shrink
             && !is_shrinking;
-        if (is_full || is_over_budget) && self.store.history.last_lost_block().is_some() {
-            // If the oldest change is lost, the size is only an upper bound. This read then makes the command wait.
+        let history = &self.store.history;
+        if (is_full || is_over_budget)
+            && history.last_lost_block().is_some()
+            && self.store.first_unfreed_change > history.first()
+        {
+            // If a lost block is partly freed, the size is only an upper bound. This read then makes the command wait.
             self.store.change(self.store.first_unfreed_change);
         }
         if is_full || is_over_budget || self.maintenance.has_alarm(alarm::NO_SPACE) {

@@ -20,6 +20,8 @@ const COMPARED_RECORDS_MAX: usize = VISITS_PER_TURN + TXN_STEPS_MAX;
 
 #[derive(Default)]
 pub(super) struct PlanState {
+    /// Whether `admit` has run. It changes the state, and members pause at different records, so it must run only once.
+    is_admitted: bool,
     /// The cached value lengths of the keys whose value or lease a put keeps. `None` means that the key does not exist.
     value_lengths: BTreeMap<Vec<u8>, Option<usize>>,
     /// The results of the finished compares, in the order of their evaluation.
@@ -42,7 +44,9 @@ impl Kv {
         if self.store.tables[KEYS].evicted_count() > 0 && self.load_value_lengths(txn) == Progress::Pending {
             return Ok(Progress::Pending);
         }
-        let result = self.admit(op).and_then(|()| self.plan_node(txn, 0, plan, &mut 0));
+        let admission = if self.plan_state.is_admitted { Ok(()) } else { self.admit(op) };
+        let result = admission.and_then(|()| self.plan_node(txn, 0, plan, &mut 0));
+        self.plan_state.is_admitted = result == Ok(Progress::Pending);
         if result != Ok(Progress::Done) {
             plan.clear();
         }

@@ -112,6 +112,7 @@ impl Backend {
             "id": reports.id(),
             "ranges": Vec::from_iter(reports.ranges().iter().map(range_json)),
             "blocked_batch": reports.blocked_command().map(|command| command.index.0),
+            "has_history": reports.ranges().iter().any(LostRange::is_history),
             "objection": reports.objection(),
         });
         Ok(Reply::json(200, list))

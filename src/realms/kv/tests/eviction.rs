@@ -172,7 +172,7 @@ fn denied_write_prefetches_no_leaves() {
 fn compare_with_resident(count: u64, value_bytes: usize, op: &Op, should_prefetch: bool) {
     let EvictedKv { kv, disk } = EvictedKv::with_keys(count, value_bytes);
     let payload = op.clone().encode();
-    let (ctx, command) = (at_level(LIMITS_LEVEL), command(WRITE, &payload));
+    let (ctx, command) = (at_level(crate::level::FEATURE_LEVEL), command(WRITE, &payload));
     let results = [kv, EvictedKv::resident_kv(count, value_bytes)].map(|mut kv| {
         let (mut effects, mut progress) = (Effects::new(true), Progress::Pending);
         while progress == Progress::Pending {
@@ -184,7 +184,7 @@ fn compare_with_resident(count: u64, value_bytes: usize, op: &Op, should_prefetc
             progress = kv.apply(&ctx, &command, &mut effects);
             disk.end_turn();
         }
-        (effects.reply, kv.store.tables[KEYS].digest(), kv.store.history.digest())
+        (effects.reply, kv.store.tables.each_ref().map(|table| table.digest()), kv.store.history.digest())
     });
     assert!(results[0] == results[1], "{op:?}");
 }
@@ -202,6 +202,7 @@ fn a_turn_of_a_write_reads_few_large_records() {
         txn(vec![exists(key(0), vec![0])], vec![read(key(0), vec![0])]),
         txn((0..20).map(|n| exists(key(n), vec![])).collect(), (0..20).map(|n| read(key(n), vec![])).collect()),
         txn(vec![], (0..20).map(keep_value).collect()),
+        txn(vec![exists(key(0), vec![0])], vec![keep_value(0)]),
     ] {
         compare_with_resident(20, 1 << 20, &op, true);
     }
