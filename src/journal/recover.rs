@@ -127,6 +127,7 @@ pub fn open(
     next_superblock.recycled_index = log.start().index;
     next_superblock.window_batches = params.window_batches;
     log.params.window_batches = params.window_batches;
+    superblock.repair(disk)?;
     next_superblock.write(disk)?;
     let hard_state = next_superblock.hard_state.clone();
     log.superblock = next_superblock;

@@ -239,6 +239,16 @@ impl Superblock {
         Ok(())
     }
 
+    /// Rewrites a copy of this generation that is damaged or was never written. Call this before the successor overwrites the
+    /// previous generation, so that a second crash does not leave two copies torn.
+    pub fn repair(&self, disk: &mut impl BlockingDisk) -> Result<(), OpenError> {
+        let copies = read(disk);
+        for copy in self.target_copies().into_iter().filter(|copy| copies[usize::from(*copy)].as_ref() != Ok(self)) {
+            disk.write(File::Superblock, Superblock::offset(copy), &self.encode(copy))?;
+        }
+        Ok(())
+    }
+
     pub fn params(&self, configured: &Params) -> Params {
         Params {
             segment_bytes: self.segment_bytes,
@@ -453,5 +463,26 @@ mod tests {
         let mut superblock = read_newest(&mut formatted_disk());
         superblock.hard_state.config = config;
         assert_eq!(Superblock::decode(&superblock.encode(0), 0), Ok(superblock));
+    }
+
+    /// One crash tears the newest copy, and another one tears a write of the recovery. Then any copy is damaged.
+    #[test]
+    fn two_crashes_and_a_damaged_copy_leave_a_generation() {
+        use crate::test_disk::TestDisk;
+        let damage =
+            |disk: &mut TestDisk, offset: u64| disk.files.get_mut(&File::Superblock).unwrap()[offset as usize] = 0;
+        let open = |disk: &mut TestDisk| crate::open(disk, &Params::tiny(), Default::default(), 1);
+        for (write_count, damaged_copy) in (0..3).flat_map(|count| (0..4).map(move |copy| (count, copy))) {
+            let (disk, member) = (&mut TestDisk::default(), MemberId { id: NodeId(1), incarnation: Incarnation(1) });
+            crate::format(disk, ClusterId(1), member, Membership::default(), BootCount(1), &Params::tiny()).unwrap();
+            let last_copy = open(disk).unwrap().log.superblock().target_copies()[1];
+            damage(disk, Superblock::offset(last_copy));
+            disk.writes_left = Some(write_count);
+            if let Err(OpenError::Disk(fault)) = open(disk) {
+                damage(disk, fault.offset);
+            }
+            damage(disk, Superblock::offset(damaged_copy));
+            assert!(choose_newest(&read(disk)).is_ok(), "{write_count} writes, copy {damaged_copy}");
+        }
     }
 }
