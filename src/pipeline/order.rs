@@ -106,7 +106,7 @@ impl OrderLimits {
         OrderLimits {
             batch_bytes: 512 << 10,
             in_flight_max: 8,
-            snapshot_bytes: 512 << 20,
+            snapshot_bytes: 384 << 20,
             snapshot_bytes_max: capacity - headroom,
             retained_batches: 1024,
             retained_bytes: capacity / 4,

@@ -90,7 +90,8 @@ impl SnapshotTracker {
     /// writes.
     pub fn is_due(&self, limits: &OrderLimits) -> bool {
         let last_size = self.roots.last_key_value().map_or(0, |(_, root)| root.total_bytes());
-        // The deduction keeps the directory of a small state below 1.5 GB.
+        // The deduction keeps the directory of a small state below 1.5 GB. The log can span two intervals, because its base moves
+        // only when a majority has a checkpoint at least as new.
         let scaled_bytes = (LOG_TO_SNAPSHOT_RATIO * last_size).saturating_sub(limits.snapshot_bytes / 4 * 3);
         let threshold = limits.snapshot_bytes.max(scaled_bytes).min(limits.snapshot_bytes_max);
         self.log_bytes - self.log_positions.back().map_or(0, |&(_, bytes)| bytes) > threshold

@@ -11,8 +11,8 @@ use crate::reply::Status;
 /// Even when disk space is short, the history may grow to this size.
 const HISTORY_BYTES_MIN: u64 = 2 << 20;
 /// Automatic compaction keeps the history below this size, unless the keys themselves are larger. The checkpoints and the log grow
-/// with the history, and together take more than five times this size.
-const SMALL_STATE_HISTORY_BYTES: u64 = 256 << 20;
+/// with the history, and together take up to ten times this size.
+const SMALL_STATE_HISTORY_BYTES: u64 = 128 << 20;
 /// The last revision counts as large from this size on, even if there is enough space.
 const LARGE_REVISION_BYTES: u64 = 32 << 20;
 /// The time that watchers get to read a large last revision after its compaction.
