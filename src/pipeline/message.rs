@@ -404,6 +404,8 @@ pub struct Status {
     /// The locations of the first few damaged leaves that await repair.
     pub damaged_leaves: Vec<String>,
     pub loss_report: LossReport,
+    /// See `VolumeStats::reachable_index`.
+    pub reachable_index: Index,
     /// Bytes of batches that are in memory but not yet on this node's disk.
     pub unwritten_bytes: u64,
     /// How long the oldest unwritten batch has waited.

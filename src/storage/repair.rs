@@ -1,6 +1,7 @@
 //! Replaces the damaged extents of the newest checkpoint. Their leaves are brought into memory, and the next checkpoint writes
 //! them elsewhere. `fetcher` finds intact copies for all readers, and `server` supplies such copies.
 
+mod denial;
 mod fetcher;
 mod scan;
 mod server;
@@ -30,9 +31,6 @@ const SUSPECTS_MAX: usize = 4096;
 const REPORTED_LOCATIONS_MAX: usize = 8;
 /// The longest pause after a failed repair.
 const BACKOFF_MAX: Nanos = Nanos(60_000_000_000);
-
-/// The response of a member whose copy of the requested records is damaged too. No leaf has these bytes.
-const DAMAGED_RESPONSE: &[u8] = &[0];
 
 #[derive(Default)]
 pub struct LeafRepairer {
@@ -144,7 +142,7 @@ impl LeafRepairer {
                 root.index < checkpointer.schedule.newest_index
                     && root.extent(leaf.offset() / root.extent_bytes).is_none()
             };
-            cx.config.volume.has_whole_log.read() > 0 || cx.pages.roots().any(lacks_leaf)
+            cx.config.volume.log_base.read() == 0 || cx.pages.roots().any(lacks_leaf)
         };
         checkpointer.has_lost_leaves = !leaves.is_empty();
         let request = match !self.is_last_resort && leaves.iter().any(may_rebuild) {

@@ -84,8 +84,10 @@ pub struct VolumeStats {
     /// The number of other members.
     pub peer_count: Counter,
     pub connected_peer_count: Counter,
-    /// 1 if the log still begins with the first batch.
-    pub has_whole_log: Counter,
+    /// The index after which the log begins.
+    pub log_base: Counter,
+    /// The index up to which this node can bring its state without help. It is 0 if the node has no state.
+    pub reachable_index: Counter,
     /// The position of the command that is being applied. The index is 0 between commands, and while nothing is evicted.
     pub command_index: Counter,
     pub command_offset: Counter,

@@ -185,6 +185,40 @@ fn a_drop_needs_all_members_and_works_while_a_command_waits() {
     }
 }
 
+#[test]
+fn a_member_without_a_state_prevents_neither_a_start_nor_a_drop() {
+    let cluster = Cluster::start_with(quorate(&[]), &["--disk", "600M"]);
+    write_values(&mut cluster.node(1).client(), 20, VALUE_BYTES);
+    cluster.nodes().iter().for_each(recycle_log);
+    save_state(&cluster.node(1));
+    cluster.kill(&[1, 2, 3]);
+    [1, 2].into_iter().for_each(|id| damage_values(&cluster.node(id), &[10]));
+    std::fs::write(cluster.node(3).data.join("pages-00000"), b"").unwrap();
+    cluster.restart_with(3, &[]);
+    cluster.restart_and_wait(&[1, 2]);
+    assert_eq!(missing_keys(&cluster.node(1)), [10]);
+    drop_lost(&cluster.node(1), "records: 1");
+    cluster.assert_equal_states();
+}
+
+#[test]
+fn copies_that_are_damaged_in_different_places_are_merged() {
+    let cluster = Cluster::start_with(quorate(&[]), &["--disk", "600M"]);
+    let mut client = cluster.node(1).client();
+    write_values(&mut client, 20, VALUE_BYTES);
+    let revision = client.put(b"other", b"").unwrap();
+    client.delete_range(Delete { key: key(0), end: key(20), ..Delete::default() }).unwrap();
+    cluster.nodes().iter().for_each(recycle_log);
+    save_state(&cluster.node(1));
+    cluster.kill(&[1, 2, 3]);
+    cluster.nodes().iter().for_each(|node| damage_values(node, &[node.id as u32]));
+    cluster.restart_and_wait(&[1, 2, 3]);
+    for node in cluster.nodes() {
+        let found = node.client().range(Range { key: key(2), revision, ..Range::default() }).unwrap();
+        assert!(found.kvs[0].value == value(2, VALUE_BYTES));
+    }
+}
+
 /// The deletion of keys waits halfway. Consul's deletion does not announce its leaves, and meets the lost one unexpectedly.
 #[test]
 fn a_command_that_has_begun_starts_again_after_the_drop() {

@@ -39,6 +39,7 @@ impl Order {
             disk: self.disk_status(),
             checkpoint_metrics: self.volume().checkpoints.all().collect(),
             damaged_leaves: self.volume().damage().locations.clone(),
+            reachable_index: quorate_base::Index(self.disk_space.volume.reachable_index.read()),
             loss_report: self.losses.report.clone(),
             unwritten_bytes: self.replica.unwritten_bytes() as u64,
             disk_lag: self.timings.disk_lag(now).1,
@@ -72,6 +73,9 @@ impl Order {
                     AdminResponse::Done
                 }
                 AdminRequest::Drop(ranges, before) => self.propose_drop(now, wall_ms, ranges, before),
+                AdminRequest::Snapshot if self.losses.report.losses.iter().any(|loss| loss.range.is_history()) => {
+                    AdminResponse::Rejected("old versions of keys are lost; see `quorate lost`".into())
+                }
                 AdminRequest::Snapshot => {
                     let result = self.replica.propose(now, wall_ms, BatchBuilder::default(), flag::SNAPSHOT);
                     result.map_or_else(reject, AdminResponse::ProposedAt)

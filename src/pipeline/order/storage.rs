@@ -164,7 +164,14 @@ impl Order {
     /// Tells the storage stage what can help with a repair.
     pub(super) fn publish_peer_counts(&self) {
         let peers = self.replica.config().members().iter().filter(|member| member.id != self.replica.node_id());
-        self.disk_space.volume.has_whole_log.set((self.replica.log().base().index.0 == 0).into());
+        self.disk_space.volume.log_base.set(self.replica.log().base().index.0);
+        self.disk_space.volume.reachable_index.set(
+            if self.replica.is_stateless() && !self.replica.is_loading_state() {
+                0
+            } else {
+                self.replica.last_index().0
+            },
+        );
         self.disk_space.volume.peer_count.set(peers.count() as u64);
         self.disk_space.volume.connected_peer_count.set(self.replica.peers_up() as u64);
     }

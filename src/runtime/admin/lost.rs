@@ -22,7 +22,7 @@ pub fn report_json(status: &Status) -> Value {
     let mut ranges = Vec::new();
     status.loss_report.losses.iter().for_each(|loss| loss.range.encode(&mut ranges));
     let blocked_command = status.loss_report.blocked_command.map(|command| [command.index.0, command.offset]);
-    json!({ "ranges": hex::encode(ranges), "blocked_command": blocked_command })
+    json!({ "ranges": hex::encode(ranges), "blocked_command": blocked_command, "reachable_index": status.reachable_index.0 })
 }
 
 struct MemberReport {
@@ -97,6 +97,10 @@ impl Backend {
         let responses = self.peer_client.query_all(&members, "lost", QUERY_TIMEOUT).await;
         let responses =
             members.iter().map(|member| member.id).zip(responses).chain([(status.node, Ok(report_json(&status)))]);
+        // A member that must fetch a state can neither confirm a loss nor repair it. It gets that state after the drop.
+        let needs_state =
+            |report: &Value| report["reachable_index"].as_u64().is_some_and(|index| index < status.base.0);
+        let responses = responses.filter(|(_, response)| !response.as_ref().is_ok_and(needs_state));
         Ok(Reports(
             responses.map(|(id, response)| (id, response.ok().as_ref().and_then(MemberReport::parse))).collect(),
         ))

@@ -185,6 +185,9 @@ pub struct RepairResponder {
     decoder: LeafDecoder,
     /// Where the reads have found damage.
     pub damaged_locations: Vec<Location>,
+    requested_checksum: u64,
+    /// The bytes of a damaged leaf or block that had exactly the requested records.
+    pub damaged_copy: Option<Vec<u8>>,
 }
 
 impl RepairResponder {
@@ -193,7 +196,14 @@ impl RepairResponder {
         let is_large = |leaf: &LeafRequest| leaf.leaf_ref.location.len as usize > 2 * PAGE_MAX;
         let may_be_large = request.records == 1 || request.is_for_history();
         source.leaves.retain(|leaf| may_be_large || !matches!(leaf, SavedLeaf::Evicted(leaf) if is_large(leaf)));
-        RepairResponder { source, read_position: 0, decoder: LeafDecoder::default(), damaged_locations: Vec::new() }
+        RepairResponder {
+            source,
+            read_position: 0,
+            decoder: LeafDecoder::default(),
+            damaged_locations: Vec::new(),
+            requested_checksum: request.checksum,
+            damaged_copy: None,
+        }
     }
 
     /// Whether the source had any records to read. A node that is still loading has none in its state.
@@ -242,7 +252,12 @@ impl ReadTask for RepairResponder {
             && let SavedLeaf::Evicted(leaf) = self.source.leaves[position]
         {
             self.source.leaves[position] = SavedLeaf::Superseded;
-            self.damaged_locations.extend((!leaf.is_intact(bytes)).then_some(leaf.leaf_ref.location));
+            if !leaf.is_intact(bytes) {
+                self.damaged_locations.push(leaf.leaf_ref.location);
+                if self.requested_checksum == { leaf.leaf_ref.location.checksum } {
+                    self.damaged_copy = Some(bytes.into());
+                }
+            }
             if leaf.id[1] == HISTORY_TABLE {
                 self.source.block = Some((leaf.leaf_ref.records as usize, bytes.to_vec()));
             } else if let Ok(image) = self.decoder.decode(leaf.leaf_ref, bytes) {

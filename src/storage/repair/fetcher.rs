@@ -3,7 +3,7 @@
 //! The checkpoint's index names the leaves and history blocks in the range. The fetcher requests each damaged one from all members,
 //! including this node. Equal records have equal bytes on all nodes, so a response simply replaces the damaged bytes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_base::{Nanos, NodeId};
@@ -11,8 +11,9 @@ use quorate_journal::pages::Root;
 use quorate_state::checkpoint::IndexedLeaf;
 use quorate_state::table::LeafRequest;
 
+use super::denial::{self, Denial};
 use super::scan::Scan;
-use super::{DAMAGED_RESPONSE, RETRY_INTERVAL, RepairServer};
+use super::{RETRY_INTERVAL, RepairServer};
 use crate::message::{LoadKind, StateRequest, StorageOut};
 use crate::reads::DamagedRange;
 use crate::stage::Context;
@@ -46,9 +47,9 @@ struct Job {
 struct Request {
     leaf: IndexedLeaf,
     send_at: Nanos,
-    /// The members that do not have these records. `None` is this node.
-    denials: BTreeSet<Option<NodeId>>,
-    /// Whether one of these peers has an intact, but different version.
+    /// The members that do not have these records, each with its damaged copy, if any. `None` is this node.
+    denials: BTreeMap<Option<NodeId>, Vec<u8>>,
+    /// Whether one of these peers has an intact, but different version, and is recent enough to supply its state.
     has_other_version: bool,
 }
 
@@ -79,17 +80,27 @@ impl Fetcher {
         }
     }
 
-    /// Handles a member's response. `bytes` is empty if that member does not have the records.
-    pub fn on_response(&mut self, cx: &mut Context, from: Option<NodeId>, request_id: u64, bytes: Vec<u8>) {
+    /// Handles a member's response, which has the records or a `Denial`.
+    pub fn on_response(&mut self, cx: &mut Context, from: Option<NodeId>, request_id: u64, mut bytes: Vec<u8>) {
         let Some(job) = self.jobs.values_mut().find(|job| job.requests.contains_key(&request_id)) else { return };
         let request = job.requests.get_mut(&request_id).expect("found above");
         let leaf = request.leaf.leaf_request();
-        if from.is_some() && bytes != DAMAGED_RESPONSE || leaf.is_intact(&bytes) {
-            request.has_other_version = true;
+        if !leaf.is_intact(&bytes) {
+            let copy = request.denials.entry(from).or_default();
+            match Denial::decode(&bytes) {
+                Denial::Damaged(damaged_bytes) => damaged_bytes.clone_into(copy),
+                Denial::OtherVersion(index) => {
+                    request.has_other_version |= from.is_some() && index >= cx.config.volume.log_base.read()
+                }
+            }
+            let len = leaf.leaf_ref.location.len as usize;
+            let copies = Vec::from_iter(request.denials.values().map(Vec::as_slice).filter(|copy| copy.len() == len));
+            bytes = denial::merge(&copies).find(|bytes| leaf.is_intact(bytes)).unwrap_or_default();
+        }
+        if request.has_other_version || !bytes.is_empty() {
             cx.reads.lost_offsets.remove(&leaf.offset());
         }
-        if !leaf.is_intact(&bytes) {
-            request.denials.insert(from);
+        if bytes.is_empty() {
             if !request.has_other_version && request.denials.len() as u64 > cx.config.volume.peer_count.read() {
                 cx.reads.lost_offsets.insert(leaf.offset());
                 if let Some(first_entry) = request.leaf.first_history_entry() {
@@ -129,7 +140,7 @@ impl Fetcher {
         // A silent peer may have the last copy. If no other peer can help, the node waits for it.
         let mut requests = self.jobs.values().flat_map(|job| job.requests.values());
         let awaits_last_copy = load == Some(LoadKind::LastResort)
-            && requests.any(|request| !request.has_other_version && request.denials.iter().any(Option::is_some));
+            && requests.any(|request| !request.has_other_version && request.denials.keys().any(Option::is_some));
         if awaits_last_copy && let Some(suppressed) = cx.throttle("last copy") {
             tracing::warn!(suppressed, "a page is damaged on all members that have responded; waiting for the others");
         }
@@ -196,7 +207,7 @@ impl Fetcher {
         self.last_request_id += 1;
         job.requests.insert(
             self.last_request_id,
-            Request { leaf, send_at: cx.now, denials: BTreeSet::new(), has_other_version: false },
+            Request { leaf, send_at: cx.now, denials: BTreeMap::new(), has_other_version: false },
         );
     }
 
@@ -211,7 +222,7 @@ impl Fetcher {
                 if request.send_at <= cx.now {
                     request.send_at = cx.now.plus(RETRY_INTERVAL.max(Nanos(age.0 / 2)));
                     let bytes = request.leaf.repair_request();
-                    if !request.denials.contains(&None) {
+                    if !request.denials.contains_key(&None) {
                         server.on_request(None, id, &bytes);
                     }
                     cx.send_to_order(StorageOut::LeafRequest { id, request: bytes });

@@ -24,6 +24,10 @@ impl Scan {
         self.task.take_if(|task| self.reads.on_read(task, &mut cx.reads, read_id, bytes).is_err());
     }
 
+    pub fn has_failed(&self) -> bool {
+        self.task.is_none()
+    }
+
     /// Visits the next entries. Returns the time of the next poll, or `None` if the scan has ended or failed.
     pub fn poll(&mut self, cx: &mut Context, visit: impl FnMut(&IndexedLeaf, &[u8])) -> Option<Nanos> {
         let task = self.task.as_mut()?;

@@ -10,7 +10,7 @@ use quorate_base::{Nanos, NodeId};
 use quorate_journal::pages::Root;
 use quorate_state::checkpoint::{RepairRequest, RepairResponder, RepairSource};
 
-use super::DAMAGED_RESPONSE;
+use super::denial::Denial;
 use super::scan::Scan;
 use crate::checkpointer::Checkpointer;
 use crate::message::{StateRequest, StorageOut};
@@ -39,6 +39,9 @@ struct Job {
     has_asked_apply: bool,
     /// Whether this node's newest version of the records is damaged. `None` until a version is found.
     is_damaged: Option<bool>,
+    damaged_copy: Vec<u8>,
+    /// Whether a scan has found a readable index.
+    has_index: bool,
     /// The checkpoints that remain to be scanned. The last one is next.
     roots: Vec<Arc<Root>>,
     phase: Phase,
@@ -51,7 +54,7 @@ enum Phase {
     Scanning(RepairSource),
     /// There is no scheduler if the node has no checkpoint. No leaf is evicted then.
     Reading(Box<RepairResponder>, Option<ReadScheduler>),
-    /// The response is empty if this node does not have the records.
+    /// The records, or a `Denial`.
     Done(Vec<u8>),
 }
 
@@ -84,14 +87,23 @@ impl Job {
                 cx.reads.on_damage(&reads.root, location.offset, location.len as usize);
             }
         }
+        if let Some(bytes) = responder.damaged_copy.take() {
+            self.damaged_copy = bytes;
+        }
+        let volume = &cx.config.volume;
+        let can_load = self.has_index || checkpointer.root.is_some() || volume.log_base.read() == 0;
         self.phase = match responder.response(&self.request) {
             Some(bytes) => Phase::Done(bytes),
             None if !std::mem::replace(&mut self.has_asked_apply, true) => {
                 cx.send_to_apply(StateRequest::Find(id, self.request.clone()));
                 Phase::AwaitingApply
             }
-            None if self.roots.is_empty() && self.is_damaged == Some(true) => Phase::Done(DAMAGED_RESPONSE.into()),
-            None if self.roots.is_empty() => Phase::Done(Vec::new()),
+            None if self.roots.is_empty() && self.is_damaged == Some(true) => {
+                Phase::Done(Denial::Damaged(&self.damaged_copy).encode())
+            }
+            None if self.roots.is_empty() => {
+                Phase::Done(Denial::OtherVersion(if can_load { volume.reachable_index.read() } else { 0 }).encode())
+            }
             None => Phase::AwaitingScan,
         };
         true
@@ -110,6 +122,8 @@ impl RepairServer {
                 request,
                 has_asked_apply: false,
                 is_damaged: None,
+                damaged_copy: Vec::new(),
+                has_index: false,
                 roots: Vec::new(),
                 phase: Phase::New,
             };
@@ -169,10 +183,11 @@ impl RepairServer {
             }
         });
         poll_at.unwrap_or_else(|| {
-            self.scan = None;
+            let has_index = self.scan.take().is_some_and(|scan| !scan.has_failed());
             for job in self.jobs.values_mut() {
                 if let Phase::Scanning(source) = &mut job.phase {
                     let (source, root) = (std::mem::take(source), job.roots.pop());
+                    job.has_index |= has_index;
                     job.read(source, root);
                 }
             }
