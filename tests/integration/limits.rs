@@ -26,6 +26,13 @@ fn consul_server(dir: &TempDir) -> Server {
     server
 }
 
+fn start_consul_server(dir: &TempDir) -> Server {
+    let mut server = consul_server(dir);
+    server.start();
+    wait_for("the management token", || call(&server, SECRET, "PUT /v1/kv/a", &json!(1)).ok());
+    server
+}
+
 fn call(server: &Server, token: &str, call: &str, body: &Value) -> Response {
     let stream = testkit::connect(server.address("consul"), None, Duration::from_secs(20)).unwrap();
     testkit::http::request_on(stream, call, &format!("X-Consul-Token: {token}\r\n"), body.to_string().as_bytes())
@@ -72,8 +79,7 @@ fn a_multi_cannot_expand_to_many_large_acls() {
 #[test]
 fn a_check_has_few_headers() {
     let dir = temp_dir();
-    let mut server = consul_server(&dir);
-    server.start();
+    let server = start_consul_server(&dir);
     for (count, status) in [(64, 200), (65, 400)] {
         let check =
             json!({ "Name": "c", "HTTP": "http://127.0.0.1:9", "Interval": "1h", "Header": { "a": vec![""; count] } });
@@ -84,8 +90,7 @@ fn a_check_has_few_headers() {
 #[test]
 fn anonymous_consul_writes_are_not_logged() {
     let dir = temp_dir();
-    let mut server = consul_server(&dir);
-    server.start();
+    let server = start_consul_server(&dir);
     let node = json!({ "Node": "db", "Address": "127.0.0.9" });
     call(&server, SECRET, "PUT /v1/catalog/register", &node);
     let session =
@@ -115,10 +120,11 @@ fn forwarded_requests_have_a_share_of_the_threads_and_the_memory() {
             .set("consul-datacenters", format!("dc2={}", datacenter.local_addr().unwrap()))
             .start();
         let _streams = Vec::from_iter((0..70).map(|_| forward(&server, "", body_bytes)));
+        let _first_call = datacenter.accept().unwrap();
         std::thread::sleep(Duration::from_millis(500));
         datacenter.set_nonblocking(true).unwrap();
         let calls = Vec::from_iter(datacenter.incoming().map_while(Result::ok));
-        assert!((1..=32).contains(&calls.len()), "{} calls with {body_bytes} bytes", calls.len());
+        assert!(calls.len() < 32, "{} calls with {body_bytes} bytes", calls.len());
     }
 }
 
