@@ -241,6 +241,9 @@ fn leadership_is_stable_when_all_disks_are_full() {
         run_until(&mut world, "clients are served", |world| world.clients.acked_count > 0 && world.leader().is_some());
         (1..=3).for_each(|id| limit_disk(&mut world, NodeId(id), 0));
         run_until(&mut world, "all logs are full", |world| world.machines.replicas().all(Replica::is_log_full));
+        // A transfer may have begun while the last node still had space.
+        let settled_at = world.now.plus(Nanos::from_millis(100));
+        run_until(&mut world, "that transfer ends", |world| world.now > settled_at);
         let highest_epoch = |world: &World| world.machines.replicas().map(Replica::promised).max();
         let (epoch_before, deadline) = (highest_epoch(&world), world.now.plus(Nanos::from_millis(5_000)));
         let rejected_count = world.stats.rejected_disk_full;
