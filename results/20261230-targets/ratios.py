@@ -23,6 +23,7 @@ for what, bound, wanted, value in [
     ("local reads on two cores over one (a model), 32 in flight per connection", ">=", 1.8, 2 * ratio("scaling", CPU, "one edge", "two edges", "=32")),
     ("the same with 256 in flight", ">=", 1.8, 2 * ratio("scaling", CPU, "one edge", "two edges", "=256")),
     ("renewals of a million Kubernetes leases over 0.3.0's", ">=", 1.3, ratio("leases", RATE, "now", "0.3.0")),
+    ("the same for 847a2202, in another run", ">=", 1.3, ratio("leases-earlier", RATE, "847a2202", "0.3.0")),
     ("default Consul reads over Consul's", ">=", 6, ratio("consul", RATE, "now", "consul", "linearizable")),
     ("stale Consul reads over Consul's", ">=", 6, ratio("consul", RATE, "now", "consul", "local")),
     ("the same with two edges", ">=", 6, ratio("consul", RATE, "now, two edges", "consul", "local")),
