@@ -17,5 +17,6 @@ pub mod run;
 pub mod shared;
 pub mod source;
 pub mod subprocess;
+pub mod tail;
 pub mod watchers;
 pub mod worker;

@@ -105,6 +105,10 @@ pub struct Plan {
     pub poisson: bool,
     #[serde(default)]
     pub tick_us: u16,
+    #[serde(default)]
+    pub busy_poll_us: u32,
+    #[serde(default)]
+    pub explain: bool,
     pub keys: u64,
     pub prefix: String,
     pub key_size: usize,
@@ -275,6 +279,8 @@ impl Plan {
             phases: args.phases.clone(),
             poisson: args.poisson,
             tick_us: args.tick_us,
+            busy_poll_us: args.busy_poll_us,
+            explain: args.explain,
             keys: args.keys,
             key_size,
             value_size: args.value_size,
@@ -332,6 +338,9 @@ impl Plan {
         }
         if (self.poisson || self.tick_us > 0) && !self.is_open_loop() {
             bail!("--poisson and --tick-us need an open loop: pass --rate");
+        }
+        if self.explain && self.secs > 75 {
+            bail!("--explain needs --secs of at most 75, because the servers keep no longer timeline");
         }
         if self.keys == 0 || self.secs == 0 || self.timeout_ms == 0 {
             bail!("--keys, --secs and --timeout-ms must be at least 1");

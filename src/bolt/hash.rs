@@ -3,57 +3,145 @@
 //!
 //! The hash covers all changes up to a revision, except the changes that a compaction may have removed. At or below the compacted
 //! revision, only the newest version of each key is hashed.
+//!
+//! The hash is one CRC over the changes in the order of their revisions. CRCs can be combined, so the changes may arrive in any order.
+//! Only the CRC and the length of each value are kept and sorted. If even these exceed the memory, the caller makes several passes.
 
-use quorate_base::checksum;
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use quorate_base::checksum::{crc32c, crc32c_append};
 
 use super::records::{Change, KEY, Revision};
 
-/// Computes the hash from changes that are added in revision order.
+/// One call of `combine` covers about this many bytes. Each change counts as at least a thousandth of that.
+const STEP_BYTES: usize = 1 << 20;
+
+/// The revision, the argument `order` of `add`, and the sub-revision.
+type SortKey = (u64, u64, u32);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Summary {
+    revision: u64,
+    order: u64,
+    sub_revision: u32,
+    value_crc: u32,
+    value_len: u32,
+    is_deletion: bool,
+    /// Whether this is a version at or below the compacted revision that is no longer current.
+    is_superseded: bool,
+}
+
 #[derive(Debug)]
 pub struct HashKv {
     compact_revision: Option<u64>,
     revision: u64,
     crc: u32,
-    /// Like `crc`, but also covers the superseded versions at or below the compacted revision.
-    unfiltered_crc: u32,
     /// Whether any key exists at `revision`.
     has_live_key: bool,
+    summaries: BinaryHeap<Reverse<Summary>>,
+    summaries_max: usize,
+    /// This pass covers the changes from `start` up to `end`.
+    start: SortKey,
+    end: Option<SortKey>,
+    /// The lowest revision and sub-revision that the next change can have.
+    next_position: (u64, u64),
     buf: Vec<u8>,
+}
+
+/// The result of `HashKv::combine`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HashStep {
+    Pending,
+    /// Add all changes again.
+    NextPass,
+    Done(u32),
+}
+
+/// The CRC of two byte strings, from their CRCs and the length of the second.
+fn combine_crcs(first: u32, second: u32, second_len: usize) -> u32 {
+    static ZEROS: [u8; 4096] = [0; 4096];
+    let chunks = (0..second_len).step_by(ZEROS.len()).map(|offset| &ZEROS[..ZEROS.len().min(second_len - offset)]);
+    !chunks.fold(!first, crc32c_append) ^ second
 }
 
 impl HashKv {
     /// Starts a hash of the state at `revision`, which must lie between the compacted revision and the current revision.
-    pub fn new(compact_revision: Option<u64>, revision: u64) -> HashKv {
-        let crc = checksum::crc32c(KEY.as_bytes());
-        HashKv { compact_revision, revision, crc, unfiltered_crc: crc, has_live_key: false, buf: Vec::new() }
+    pub fn new(compact_revision: Option<u64>, revision: u64, memory_bytes_max: usize) -> HashKv {
+        HashKv {
+            compact_revision,
+            revision,
+            crc: crc32c(KEY.as_bytes()),
+            has_live_key: false,
+            summaries: BinaryHeap::new(),
+            summaries_max: 1 << (memory_bytes_max / size_of::<Summary>()).max(8).ilog2(),
+            start: (0, 0, 0),
+            end: None,
+            next_position: (0, 0),
+            buf: Vec::new(),
+        }
     }
 
-    /// Adds a change to the hash. `is_newest` must return whether this change wrote the version that its key has at the hashed
-    /// revision. It is called only if the hash depends on the answer.
-    pub fn add(&mut self, change: &Change<'_>, is_newest: impl FnOnce() -> bool) {
-        let Revision { main, .. } = change.revision;
-        if main > self.revision {
+    pub fn memory_bytes(&self) -> usize {
+        self.summaries.capacity() * size_of::<Summary>()
+    }
+
+    /// Adds a change. `is_newest` says whether it wrote the version that its key has at the hashed revision. `order` sorts the changes
+    /// of one revision. Their sub-revisions are raised where they would otherwise not increase.
+    pub fn add(&mut self, change: &Change<'_>, order: u64, is_newest: bool) {
+        let key @ (revision, _, sub_revision) = (change.revision.main, order, change.revision.sub as u32);
+        // Skip a deletion at the compacted revision, because old etcd releases remove it and new releases keep it.
+        if revision > self.revision || change.is_deletion && Some(revision) == self.compact_revision {
             return;
         }
-        let is_compacted = Some(main) <= self.compact_revision;
-        let is_live = (is_compacted || !self.has_live_key) && is_newest();
-        self.has_live_key |= is_live;
-        // Skip a tombstone at the compacted revision, because old etcd releases remove it and new releases keep it.
-        if change.is_deletion && Some(main) == self.compact_revision {
+        self.has_live_key |= is_newest;
+        if key < self.start || self.end.is_some_and(|end| key >= end) {
             return;
         }
         self.buf.clear();
-        change.put_key(&mut self.buf);
         change.put_value(&mut self.buf);
-        self.unfiltered_crc = checksum::crc32c_append(self.unfiltered_crc, &self.buf);
-        if is_live || !is_compacted {
-            self.crc = checksum::crc32c_append(self.crc, &self.buf);
+        let (value_crc, value_len, is_deletion) = (crc32c(&self.buf), self.buf.len() as u32, change.is_deletion);
+        let is_superseded = Some(revision) <= self.compact_revision && !is_newest;
+        self.summaries.push(Reverse(Summary {
+            revision,
+            order,
+            sub_revision,
+            value_crc,
+            value_len,
+            is_deletion,
+            is_superseded,
+        }));
+        if self.summaries.len() == self.summaries_max {
+            let (mut summaries, kept_count) =
+                (std::mem::take(&mut self.summaries).into_vec(), self.summaries_max / 8 * 7);
+            let Reverse(end) = *summaries.select_nth_unstable_by_key(kept_count, |summary| summary.0).1;
+            self.end = Some((end.revision, end.order, end.sub_revision));
+            summaries.truncate(kept_count);
+            self.summaries = summaries.into();
         }
     }
 
-    /// Returns the hash. If no key exists at the hashed revision, etcd also hashes the superseded versions that it still stores,
-    /// and so does this function.
-    pub fn finish(&self) -> u32 {
-        if self.has_live_key { self.crc } else { self.unfiltered_crc }
+    /// After all changes are added, hashes the next of them.
+    pub fn combine(&mut self) -> HashStep {
+        let mut bytes = 0;
+        while bytes < STEP_BYTES {
+            let Some(Reverse(summary)) = self.summaries.pop() else {
+                let Some(end) = self.end.take() else { return HashStep::Done(self.crc) };
+                self.start = end;
+                return HashStep::NextPass;
+            };
+            bytes += (STEP_BYTES / 1000).max(summary.value_len as usize);
+            let (main, sub) = self.next_position.max((summary.revision, summary.sub_revision.into()));
+            self.next_position = (main, sub + 1);
+            // If no key exists at the hashed revision, etcd also hashes the superseded versions that it still stores.
+            if !summary.is_superseded || !self.has_live_key {
+                self.buf.clear();
+                Change { revision: Revision { main, sub }, is_deletion: summary.is_deletion, ..Change::default() }
+                    .put_key(&mut self.buf);
+                self.crc =
+                    combine_crcs(crc32c_append(self.crc, &self.buf), summary.value_crc, summary.value_len as usize);
+            }
+        }
+        HashStep::Pending
     }
 }

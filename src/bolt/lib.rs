@@ -29,7 +29,7 @@ use std::io;
 
 pub use cursor::{Cursor, Entry};
 pub use error::{Corruption, Error, InvalidMeta, InvalidRecord};
-pub use hash::HashKv;
+pub use hash::{HashKv, HashStep};
 pub use reader::Database;
 pub use writer::{Layout, LayoutPlanner, Writer};
 

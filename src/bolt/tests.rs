@@ -117,11 +117,18 @@ fn hash_kv(database: &mut Database<&[u8]>, revision: Option<u64>) -> Result<(u32
         }
     }
     let revision = revision.unwrap_or(last_revision);
-    let mut hash = HashKv::new(compact_revision, revision);
-    if let Some(mut changes) = database.bucket(KEY)? {
-        while let Some(change) = changes.next_record(Change::decode)? {
-            hash.add(&change, || latest_revisions.contains(&change));
+    // So little memory needs several passes.
+    let (mut hash, mut step) = (HashKv::new(compact_revision, revision, 1 << 10), crate::HashStep::NextPass);
+    loop {
+        match (step, database.bucket(KEY)?) {
+            (crate::HashStep::Done(crc), _) => return Ok((crc, revision, compact_revision)),
+            (crate::HashStep::NextPass, Some(mut changes)) => {
+                while let Some(change) = changes.next_record(Change::decode)? {
+                    hash.add(&change, 0, latest_revisions.contains(&change));
+                }
+            }
+            _ => {}
         }
+        step = hash.combine();
     }
-    Ok((hash.finish(), revision, compact_revision))
 }

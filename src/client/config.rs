@@ -21,6 +21,8 @@ pub struct Config {
     pub tls: Option<Tls>,
     /// The maximum number of requests that may await a response. Starting a further request blocks until one completes.
     pub outstanding_max: usize,
+    /// How long the client spins for a response before it sleeps. This saves a wake-up, and needs an idle CPU.
+    pub busy_poll: Duration,
 }
 
 /// The trusted CA certificates and the optional client certificate.
@@ -59,6 +61,7 @@ impl Config {
             session: None,
             tls: None,
             outstanding_max: 1024,
+            busy_poll: Duration::ZERO,
         }
     }
 
@@ -72,6 +75,11 @@ impl Config {
     /// Enables TLS. Each server's certificate must be valid for its host name in `servers`.
     pub fn tls(mut self, tls: Tls) -> Config {
         self.tls = Some(tls);
+        self
+    }
+
+    pub fn busy_poll(mut self, time: Duration) -> Config {
+        self.busy_poll = time;
         self
     }
 

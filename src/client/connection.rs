@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use quorate_protocol::wire::{self, ErrorCode, Header, Hello, ParseResult, RequestKind, ResponseKind, Welcome};
 use quorate_tls::Socket;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConfig;
 
 pub(super) struct Connection {
@@ -24,6 +25,7 @@ pub(super) struct Connection {
     pub(super) body_max: usize,
     /// A flush fails if the server neither reads nor sends for this long.
     pub(super) stall_timeout: Duration,
+    pub(super) busy_poll: Duration,
 }
 
 /// Once this many bytes of output are buffered, they are sent without waiting for `flush`. It is also the size of a socket read,
@@ -74,6 +76,7 @@ impl Connection {
             last_received,
             body_max: 0,
             stall_timeout,
+            busy_poll: Duration::ZERO,
         })
     }
 
@@ -151,6 +154,8 @@ impl Connection {
     /// Waits for input. Returns false if no input arrives before the deadline.
     pub(super) fn receive(&mut self, deadline: Instant) -> io::Result<bool> {
         let end = self.prepare_input();
+        let spin_time = self.busy_poll.min(deadline.saturating_duration_since(Instant::now()));
+        spin(&mut [PollFd::new(self.socket.stream(), PollFlags::IN)], spin_time);
         loop {
             let remaining_time = deadline.saturating_duration_since(Instant::now()).max(Duration::from_micros(50));
             self.socket.stream().set_read_timeout(Some(remaining_time))?;
@@ -209,6 +214,12 @@ impl Connection {
             Err(_) => Err(invalid_data("the frame has an unsupported version")),
         }
     }
+}
+
+/// Polls without sleeping, until a descriptor is ready or `time` has passed.
+pub(super) fn spin(descriptors: &mut [PollFd<'_>], time: Duration) {
+    let started_at = Instant::now();
+    while !time.is_zero() && started_at.elapsed() < time && poll(descriptors, Some(&Timespec::default())) == Ok(0) {}
 }
 
 fn is_retryable(error: &io::Error) -> bool {

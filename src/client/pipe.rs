@@ -30,7 +30,7 @@ pub type Completion = (RequestId, Result<Vec<u8>, Error>);
 
 /// A pipelined connection that reconnects automatically.
 pub struct Pipe {
-    config: Config,
+    pub(crate) config: Config,
     conn: Option<Connection>,
     /// Selects the current server: it is `config.servers[server_index % config.servers.len()]`. Each failure increments it.
     server_index: usize,
@@ -545,6 +545,7 @@ impl Pipe {
         let tls = self.config.tls.as_ref().map(|tls| &tls.0);
         let mut conn = Connection::connect(server, tls, hello, self.config.connect_timeout)?;
         conn.stall_timeout = self.config.timeout;
+        conn.busy_poll = self.config.busy_poll;
         self.connect_count += 1;
         // Resend in id order, so that a session's writes arrive in their original order.
         for pending in self.pending_requests.values() {

@@ -199,6 +199,9 @@ impl Worker {
         };
         let mut poll_fds = vec![PollFd::new(&self.wake_reader, PollFlags::IN)];
         poll_fds.extend(self.pipe.stream().map(|stream| PollFd::new(stream, PollFlags::IN)));
+        let spin_time = self.pipe.config.busy_poll.min(timeout.unwrap_or(Duration::MAX));
+        crate::connection::spin(&mut poll_fds, spin_time);
+        let timeout = timeout.map(|timeout| timeout - spin_time);
         // If `poll` is interrupted, no descriptor is ready and the main loop calls `wait` again.
         let _ = poll(&mut poll_fds, timeout.and_then(|timeout| Timespec::try_from(timeout).ok()).as_ref());
         let [is_woken, is_readable] =

@@ -190,7 +190,7 @@ mod tests {
         doors.on_bytes(session, &mut cx, b"drop a\r\nset a 0 0 5\r\nhello\r\n");
 
         let (_, _, commands) = pending.take_commands(Vec::new());
-        let context = ApplyContext { index: Index(1), wall_ms: 0, ticks: Nanos(0), level: 1 };
+        let context = ApplyContext { index: Index(1), level: 1, ..ApplyContext::default() };
         let mut effects = Effects::new(true);
         let _ = machine.apply(&context, &Command::decode_all(&commands).next().unwrap(), true, &mut effects).unwrap();
         let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);

@@ -91,7 +91,7 @@ macro_rules! servers {
             }
 
             pub fn workers(&self) -> impl Iterator<Item = Worker> {
-                [$(self.$name.worker()),*].into_iter().flatten()
+                [$(self.$name.workers()),*].into_iter().flatten()
             }
 
             pub fn write_metrics(&self, now: Nanos, writer: &mut MetricsWriter) {

@@ -4,9 +4,7 @@
 //! A restore closes all connections, so a verification is valid only while the connections that existed at its start stay open.
 
 use quorate_base::Nanos;
-use quorate_bolt::HashKv;
-use quorate_etcd::hash_slice;
-use quorate_realms::kv::HistoryCursor;
+use quorate_etcd::ViewHasher;
 use quorate_realms::kv::move_state::MoveOp;
 use quorate_wire::etcd::{HashKvRequest, rpc};
 
@@ -100,6 +98,9 @@ async fn has_compacted_to(shared: &Shared, member: usize, revision: u64) -> Resu
     Ok(!is_compacted(revision.max(1)).await? && (revision < 2 || is_compacted(revision - 1).await?))
 }
 
+/// The memory for the local hash. It suffices for one pass over a million versions.
+const HASH_BYTES_MAX: usize = 32 << 20;
+
 async fn verify(shared: &Shared) -> Result<()> {
     let member = shared.best_member()?;
     let restart_count = shared.leader.borrow().restart_count;
@@ -124,12 +125,17 @@ async fn verify(shared: &Shared) -> Result<()> {
     {
         return Err(Error::CompactionsDiffer);
     }
-    let mut hash = HashKv::new(Some(compact_revision).filter(|revision| *revision > 0), revision);
-    let mut cursor = HistoryCursor::default();
-    while !hash_slice(&view, &mut cursor, &mut hash, revision) {
-        shared.yield_now().await;
-    }
-    let local_hash = hash.finish();
+    let mut hasher = ViewHasher::new(&view, revision, HASH_BYTES_MAX);
+    let local_hash = loop {
+        match (hasher.step(&view), view.error()) {
+            (_, Some(error)) => {
+                tracing::warn!("move: the copy cannot be verified now: {error}");
+                return Ok(());
+            }
+            (Some(hash), _) => break hash,
+            (None, _) => shared.yield_now().await,
+        }
+    };
     let failure = members.iter().zip(&etcd_hashes).find(|(_, hash)| hash.value != local_hash).map(|(member, hash)| {
         let url = shared.config.servers[*member].url();
         format!("at revision {revision}, {url} has the hash {} and this cluster has {local_hash}", hash.value)

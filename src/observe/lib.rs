@@ -7,6 +7,7 @@
 pub mod audit;
 mod buckets;
 mod counter;
+mod io_pacer;
 mod latency;
 pub mod recent_log;
 mod text;
@@ -17,6 +18,7 @@ mod tracker;
 pub use audit::{Audit, AuditEvent};
 pub use buckets::Buckets;
 pub use counter::{Counter, Kind, LoopCounters, Metric};
+pub use io_pacer::{IoPacer, Task, Tasks};
 pub use latency::{Latency, SharedHistogram};
 pub use text::MetricsWriter;
 pub use throttle::Throttle;

@@ -5,6 +5,8 @@ use std::collections::VecDeque;
 
 use quorate_base::{Epoch, Index, Nanos, NodeId};
 
+use crate::{IoPacer, Tasks};
+
 /// The maximum number of batches traced at once.
 const IN_FLIGHT_MAX: usize = 256;
 /// The maximum number of followers whose acknowledgements a trace records.
@@ -13,6 +15,9 @@ const RECENT_MAX: usize = 64;
 /// The number of slowest batches kept per minute.
 const SLOWEST_MAX: usize = 10;
 const MINUTES_MAX: usize = 60;
+/// The timeline has the slowest batch of each interval of this length, for at least 80 seconds.
+const TIMELINE_INTERVAL_MS: u64 = 20;
+const TIMELINE_MAX: usize = 4096;
 
 /// The timings of one batch on one node, measured from when the node proposed the batch or received it from the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,6 +40,8 @@ pub struct Trace {
     pub acks: [Option<(NodeId, Nanos)>; FOLLOWERS_MAX],
     /// The time from which the durations are measured, on this node's monotonic clock.
     pub started_at: Nanos,
+    /// The background work of this node while the batch was in flight.
+    pub tasks: Tasks,
 }
 
 /// The steps in which a batch can spend time.
@@ -85,6 +92,8 @@ pub enum TraceQuery {
     Minute(u64),
     /// The most recent batches.
     Recent,
+    /// The slowest batch of each short interval, oldest first.
+    Timeline,
     Batches(Vec<Index>),
 }
 
@@ -94,6 +103,7 @@ pub struct Traces {
     in_flight: VecDeque<Trace>,
     commit_index: Index,
     recent: VecDeque<Trace>,
+    timeline: VecDeque<Trace>,
     /// Each minute, oldest first, with its slowest batches, slowest first. Minutes are counted since the Unix epoch.
     slowest_by_minute: VecDeque<(u64, Vec<Trace>)>,
 }
@@ -147,12 +157,29 @@ impl Traces {
         }
     }
 
-    pub fn on_applied(&mut self, now: Nanos, up_to: Index) {
+    pub fn on_applied(&mut self, now: Nanos, up_to: Index, pacer: &IoPacer) {
         while self.in_flight.front().is_some_and(|trace| trace.index <= up_to)
             && let Some(mut batch) = self.in_flight.pop_front()
         {
             batch.applied_after = Some(now.since(batch.started_at));
+            batch.tasks = pacer.tasks_since(batch.started_at.since(batch.queue_time));
+            self.add_to_timeline(batch);
             self.record(batch);
+        }
+    }
+
+    fn add_to_timeline(&mut self, batch: Trace) {
+        match self
+            .timeline
+            .back_mut()
+            .filter(|last| last.wall_ms / TIMELINE_INTERVAL_MS == batch.wall_ms / TIMELINE_INTERVAL_MS)
+        {
+            Some(last) if last.total_time() < batch.total_time() => *last = batch,
+            Some(_) => {}
+            None => {
+                self.timeline.drain(..usize::from(self.timeline.len() == TIMELINE_MAX));
+                self.timeline.push_back(batch);
+            }
         }
     }
 
@@ -191,6 +218,7 @@ impl Traces {
                 let bucket = self.slowest_by_minute.iter().find(|(bucket, _)| bucket == minute);
                 bucket.map_or_else(Vec::new, |(_, slowest)| slowest.clone())
             }
+            TraceQuery::Timeline => self.timeline.iter().copied().collect(),
             TraceQuery::Recent => self.recent.iter().rev().copied().collect(),
             TraceQuery::Batches(indexes) => {
                 let mut traces: Vec<Trace> = slowest_traces().chain(self.recent.iter().copied()).collect();
@@ -225,7 +253,7 @@ mod tests {
         traces.on_follower_ack(millis(60), NodeId(2), Index(5));
         traces.on_committed(millis(50), Index(5));
         traces.on_follower_ack(millis(55), NodeId(3), Index(5));
-        traces.on_applied(millis(57), Index(5));
+        traces.on_applied(millis(57), Index(5), &IoPacer::default());
         let [trace] = traces.query(&TraceQuery::Slowest)[..] else { panic!("one batch") };
         assert_eq!(trace.longest_step(), (Step::Follower(NodeId(2)), millis(40)));
         assert_eq!(trace.total_time(), millis(48));
@@ -246,7 +274,7 @@ mod tests {
                 let index = Index(minute * 100 + i);
                 let wall_ms = minute * 60_000;
                 traces.begin(millis(0), Trace { index, wall_ms, ..batch(0, i * 7 % 100 + minute) });
-                traces.on_applied(millis(0), index);
+                traces.on_applied(millis(0), index, &IoPacer::default());
             }
         }
         let slowest_traces = traces.query(&TraceQuery::Minute(50));
@@ -264,7 +292,7 @@ mod tests {
         let mut traces = Traces::default();
         (1..=5).for_each(|index| traces.begin(millis(index), batch(index, 0)));
         traces.begin(millis(9), Trace { epoch: Epoch(2), ..batch(3, 0) });
-        traces.on_applied(millis(10), Index(9));
+        traces.on_applied(millis(10), Index(9), &IoPacer::default());
         let recent_batches: Vec<_> =
             traces.query(&TraceQuery::Recent).iter().map(|trace| (trace.index.0, trace.epoch.0)).collect();
         assert_eq!(recent_batches, [(3, 2), (2, 0), (1, 0)]);

@@ -5,7 +5,9 @@ mod alarms;
 mod checkpoints;
 mod inspect;
 mod keep_alives;
+mod lease_requests;
 mod losses;
+mod outcomes;
 mod paging;
 mod read_views;
 pub mod reads;
@@ -27,7 +29,7 @@ use quorate_base::{BootCount, Epoch, Index, Nanos, NodeId, Origin, work};
 use quorate_journal::message::Base;
 use quorate_journal::{Batch, flag};
 use quorate_realms::kv::ops::Alarm;
-use quorate_realms::machine::{ApplyResult, Machine};
+use quorate_realms::machine::Machine;
 use quorate_realms::{ApplyContext, Effects};
 use quorate_state::{Command, Envelope};
 use quorate_storage::CheckpointConfig;
@@ -69,6 +71,7 @@ pub struct Apply {
     cursor: Cursor,
     /// The total work so far, in the unit of `quorate_base::work`.
     work: usize,
+    longest_command_turns: usize,
     applied: Index,
     /// The log position of the last applied batch.
     last_applied: Base,
@@ -106,6 +109,7 @@ pub struct Apply {
     /// an outcome.
     pending_resets: Vec<(u8, u64)>,
     deferred_keep_alives: DeferredKeepAlives,
+    lease_requests: lease_requests::LeaseQueue,
     /// Whether this turn has sent the order stage a message that needs prompt handling.
     has_notified_order: bool,
     /// The feature level last reported to the order stage.
@@ -138,6 +142,7 @@ struct Cursor {
     offset: usize,
     /// Whether the command at `offset` has started and needs another turn.
     is_in_progress: bool,
+    turn_count: usize,
     /// The records that the commands before this offset need have been prefetched into the CPU cache.
     prefetch_offset: usize,
 }
@@ -165,6 +170,7 @@ impl Apply {
             queue: VecDeque::new(),
             cursor: Cursor::default(),
             work: 0,
+            longest_command_turns: 0,
             applied: base.index,
             last_applied: base,
             now: Nanos(0),
@@ -186,6 +192,7 @@ impl Apply {
             applied_sequences: Vec::new(),
             pending_resets: Vec::new(),
             deferred_keep_alives: DeferredKeepAlives::default(),
+            lease_requests: Default::default(),
             has_notified_order: false,
             feature_level: 1,
             pending_timer_commands: 0,
@@ -282,6 +289,7 @@ impl Apply {
                 self.end_reads();
             }
             self.report_expired();
+            self.serve_lease_requests();
             if self.queue.is_empty() {
                 self.log_alarms();
             }
@@ -357,6 +365,7 @@ impl Apply {
                     self.is_leader = false;
                     self.pending_timer_commands = 0;
                     self.deferred_keep_alives = DeferredKeepAlives::default();
+                    self.lease_requests = Default::default();
                     if epoch.is_some() {
                         // Reset the cluster time. The value that this node kept from an earlier epoch may be ahead of the log's.
                         self.ticks = Nanos(0);
@@ -368,6 +377,7 @@ impl Apply {
                 }
                 ApplyIn::QuorumCapacity(bytes) => self.machine.unshared_mut().set_size_limit(bytes),
                 ApplyIn::KeepAlives(keep_alives) => self.on_keep_alives(keep_alives),
+                ApplyIn::LeaseRequest(request) => self.lease_requests.push(request),
                 ApplyIn::Drop(command) => self.losses.drops.push(command),
                 ApplyIn::Freeze(result_slot) => self.pending_backups.push(result_slot),
             }
@@ -467,66 +477,10 @@ impl Apply {
             if command.envelope.origin == Origin::default() {
                 self.pending_timer_commands = self.pending_timer_commands.saturating_sub(1);
             }
-            self.cursor = Cursor { offset: body.len() - rest.len(), is_in_progress: false, ..self.cursor };
+            self.cursor =
+                Cursor { offset: body.len() - rest.len(), is_in_progress: false, turn_count: 0, ..self.cursor };
         }
         Ok(true)
-    }
-
-    /// Applies one command and collects its changes and its outcome. Returns false if the command needs another turn.
-    fn apply_command(&mut self, ctx: &ApplyContext, command: &Command<'_>) -> Result<bool, ApplyError> {
-        let Envelope { origin, sequence, realm, .. } = command.envelope;
-        let edge_index = usize::from(origin.edge_id());
-        let is_local = origin.node() == self.node_id && origin.boot() == self.boot && edge_index < self.outcomes.len();
-        let is_new = match self.machine.apply(ctx, command, is_local, &mut self.effects)? {
-            ApplyResult::Pending => return Ok(false),
-            ApplyResult::Done => true,
-            ApplyResult::Dropped(_) => false, // A duplicate of a command that has already produced its outcome.
-        };
-        self.has_first_command |= is_new && sequence == 1;
-        let command_bytes = command.payload.len() + self.effects.changes.len() + self.effects.reply.len();
-        if command_bytes > self.largest_command.1 {
-            self.largest_command = (self.largest_command.0, command_bytes, command.envelope);
-        }
-        if !self.effects.changes.is_empty() {
-            self.changes.bytes.extend_from_slice(&self.effects.changes);
-            self.changes.items.push((realm, self.changes.bytes.len() as u32));
-        }
-        if is_local && is_new {
-            let outcomes = &mut self.outcomes[edge_index];
-            outcomes.replies.extend_from_slice(&self.effects.reply);
-            outcomes.items.push((sequence, outcomes.replies.len() as u32));
-            match self.applied_sequences.iter_mut().find(|entry| usize::from(entry.0) == edge_index) {
-                Some(entry) => entry.1 = sequence,
-                None => self.applied_sequences.push((edge_index as u8, sequence)),
-            }
-            self.deferred_reads[edge_index].advance_to(sequence);
-            if self.deferred_reads[edge_index].has_ready() {
-                self.send_outcomes(ctx.index);
-                self.serve_ready_reads(edge_index);
-                self.has_sent_early = true;
-            }
-        }
-        Ok(true)
-    }
-
-    /// Sends the collected changes and outcomes to the edges, in at most one message per edge. The edge delivers the changes
-    /// first.
-    fn send_outcomes(&mut self, index: Index) {
-        self.publish_auth_state();
-        let changes = Arc::new(std::mem::take(&mut self.changes));
-        for ((tx, _), outcomes) in self.channels.edges.iter_mut().zip(&mut self.outcomes) {
-            if outcomes.items.is_empty() && changes.items.is_empty() {
-                continue;
-            }
-            let (item_count, reply_bytes) = (outcomes.items.len(), outcomes.replies.len());
-            let mut message = std::mem::take(outcomes);
-            message.index = index;
-            message.changes = changes.clone();
-            tx.send(EdgeOut::Outcomes(message));
-            // Preallocate the buffers, because the next message is likely to be about as large as this one.
-            outcomes.items.reserve(item_count);
-            outcomes.replies.reserve(reply_bytes.min(reads::MESSAGE_BYTES));
-        }
     }
 
     /// Notifies the order stage if the feature level has changed.

@@ -331,6 +331,7 @@ impl Edge {
                 tags.into_iter().for_each(|tag| self.complete_read(tag, ReadResult::Unconfirmed));
             }
             EdgeOut::MemberChangeResult { tag, outcome } => self.complete_read(tag, ReadResult::MemberChange(outcome)),
+            EdgeOut::LeaseReply { tag, reply } => self.complete_read(tag, ReadResult::Reply(&reply)),
             EdgeOut::Revoked(views) => self.connections.memory.revoked_views = Some(views),
             EdgeOut::Expired(ids) => {
                 for (realm, id) in ids {
@@ -499,6 +500,12 @@ impl Edge {
         if pending.wants_defragment && self.channels.to_order.free_slots() > 0 {
             pending.wants_defragment = false;
             self.channels.to_order.send(EdgeIn::Defragment);
+        }
+        if !pending.lease_requests.is_empty() {
+            if self.channels.to_order.free_slots() == 0 {
+                return;
+            }
+            self.channels.to_order.send(EdgeIn::LeaseRequests(std::mem::take(&mut pending.lease_requests)));
         }
         while let Some((tag, change)) = pending.member_changes.pop() {
             if self.channels.to_order.free_slots() == 0 {

@@ -1,8 +1,8 @@
 //! Lets the edges read the state while the apply stage does not change it.
 //!
 //! A write must copy each page that a view shares, so a view that stayed open would make writes several times slower. The apply
-//! stage therefore opens a view only when it is idle, and closes it before the next change. An open view always shows the current
-//! state.
+//! stage therefore opens a view only when it is idle, and closes it before the next change. An open view always shows the
+//! result of all finished commands. A long command of the tree keeps the views open until it ends, and pays for the copies.
 //!
 //! The gate owns one view for each edge, and the edge has a weak reference to it. The gate closes a view by dropping it, and never
 //! waits. If the edge is reading at that moment, its view lives until the end of that group of reads.
@@ -54,7 +54,8 @@ impl Gate {
         }
     }
 
-    /// Gives mutable access without closing the views. Use it only for state that views do not contain, such as timers and caches.
+    /// Gives mutable access without closing the views. Use it only for state that views do not contain, such as timers and caches,
+    /// or close the views before a client can learn of the change.
     pub fn unshared_mut(&mut self) -> &mut Machine {
         &mut self.machine
     }

@@ -41,6 +41,8 @@ pub enum EdgeIn {
         reads: Reads,
         keep_alives: Vec<(u8, u64)>,
     },
+    /// Requests for the leader's lease timers, each with its tag.
+    LeaseRequests(Vec<(u64, Vec<u8>)>),
     /// A client asks this node to return its unused disk space.
     Defragment,
     /// A client's request for a membership change or leadership transfer. The edge identifies the request by `tag`.
@@ -60,6 +62,17 @@ pub struct KeepAlives {
     pub last_index: Index,
     /// The (realm, id) of each session or lease.
     pub ids: Vec<(u8, u64)>,
+}
+
+/// A request about leases that the leader has received.
+#[derive(Debug)]
+pub struct LeaseRequest {
+    pub from: NodeId,
+    pub id: u64,
+    /// The cluster time and the commit index at its arrival.
+    pub time: Nanos,
+    pub commit_index: Index,
+    pub bytes: Vec<u8>,
 }
 
 /// Queries from one edge. Linearizable queries go to the order stage. Those that the edge does not serve
@@ -148,6 +161,11 @@ pub enum EdgeOut {
     Expired(Vec<(u8, u64)>),
     /// Memory is low, and these read views keep too many old pages alive. The edge closes the connections that hold them.
     Revoked(Arc<quorate_doors::RevokedViews>),
+    /// The reply is empty if the leader has not answered in time.
+    LeaseReply {
+        tag: u64,
+        reply: Vec<u8>,
+    },
     /// The result of a client's `MemberChange`.
     MemberChangeResult {
         tag: u64,
@@ -225,6 +243,8 @@ pub enum ApplyIn {
     QuorumCapacity(u64),
     /// Leader only.
     KeepAlives(KeepAlives),
+    /// Leader only.
+    LeaseRequest(LeaseRequest),
     /// Freeze the state for a backup.
     Freeze(ResultSlot),
     /// A committed drop. It overtakes the batches that precede it.
@@ -264,6 +284,11 @@ pub enum ApplyOut {
     Expired {
         to: NodeId,
         ids: Vec<(u8, u64)>,
+    },
+    LeaseReply {
+        to: NodeId,
+        id: u64,
+        reply: Vec<u8>,
     },
     /// The digest of the state at `index`, to compare with the other replicas.
     Digest {

@@ -10,6 +10,7 @@ mod commands;
 mod digests;
 mod disk_space;
 mod effects;
+mod lease_requests;
 mod level;
 mod losses;
 mod member_changes;
@@ -39,6 +40,7 @@ use self::announced::AnnouncedState;
 use self::apply_feed::ApplyFeed;
 use self::digests::Digests;
 use self::disk_space::SpaceMonitor;
+use self::lease_requests::LeaseRequests;
 use self::level::FeatureLevel;
 use self::losses::Losses;
 use self::member_changes::{ChangeRequest, Requester};
@@ -67,6 +69,8 @@ pub struct OrderLimits {
     pub snapshot_bytes: u64,
     /// The maximum growth of the log, in bytes, between two checkpoints, so that the log does not fill up.
     pub snapshot_bytes_max: u64,
+    /// Another such maximum, which keeps the replay at a start short. The log may always grow by the size of the last checkpoint.
+    pub replay_bytes: u64,
     /// The number of batches that stay in the log although a checkpoint covers them, so that lagging members can still fetch
     /// them.
     pub retained_batches: u64,
@@ -89,6 +93,8 @@ pub struct OrderLimits {
     pub idle_disk_bytes: u64,
     /// The size of the log while the state is small.
     pub log_params: Params,
+    /// The limits that this node proposes when it becomes the leader.
+    pub work_limits: Option<quorate_realms::WorkLimits>,
 }
 
 impl Default for OrderLimits {
@@ -108,6 +114,7 @@ impl OrderLimits {
             in_flight_max: 8,
             snapshot_bytes: 384 << 20,
             snapshot_bytes_max: capacity - headroom,
+            replay_bytes: 1 << 30,
             retained_batches: 1024,
             retained_bytes: capacity / 4,
             transfer_retained_bytes: capacity / 2,
@@ -117,6 +124,7 @@ impl OrderLimits {
             reclaim_interval: Nanos::from_millis(5_000),
             idle_disk_bytes: 256 << 20,
             log_params: *params,
+            work_limits: None,
             read_timeout: Nanos::from_millis(5_000),
         }
     }
@@ -154,6 +162,7 @@ pub struct Order {
     queue: ProposalQueue,
     unapplied: UnappliedProposals,
     reads: ReadIndexQueue,
+    lease_requests: LeaseRequests,
     /// Admin requests that wait for the last step of a membership plan to commit, as (request id, log index of the plan).
     plan_waiters: Vec<(u64, Index)>,
     /// Clients' requests to change the members or the leader.
@@ -205,6 +214,7 @@ impl Order {
             queue: ProposalQueue::default(),
             unapplied: UnappliedProposals::default(),
             reads: ReadIndexQueue::new(replica.boot()),
+            lease_requests: LeaseRequests::default(),
             plan_waiters: Vec::new(),
             change_requests: Vec::new(),
             apply_feed: ApplyFeed::new(base.index),
@@ -313,6 +323,7 @@ impl Order {
         self.respond_to_plan_waiters();
         self.advance_changes(now, wall_ms);
         self.request_read_index(now);
+        self.expire_lease_requests(now);
         self.replica.flush(now);
         self.execute_effects(now);
         self.send_committed_batches(now);
@@ -332,7 +343,7 @@ impl Order {
         let linger_deadline = self.linger_deadline(now).unwrap_or(Nanos::MAX);
         let deadline =
             self.replica.deadline().min(check_deadline).min(next_publish_at).min(linger_deadline).min(retry_at);
-        Turn { has_more_work: false, deadline }
+        Turn { has_more_work: false, deadline: deadline.min(self.lease_requests.deadline()) }
     }
 
     /// Flushes the overflow queues, and returns true if all are empty. A channel can overflow because a follower may have
@@ -401,6 +412,8 @@ impl Order {
             }
             Msg::KeepAlives { ids } if self.replica.is_leader() => self.on_keep_alives(now, from, ids),
             Msg::KeepAlives { .. } => {}
+            Msg::LeaseRequest { epoch, id, request } => self.on_lease_request(now, from, epoch, id, request),
+            Msg::LeaseReply { id, reply } => self.advance_lease_request(id, Some(reply)),
             Msg::MemberChange { id, change } => self.on_change_request(now, Requester::Node { node: from, id }, change),
             Msg::MemberChangeResult { id, outcome } => self.on_change_response(id, outcome),
             Msg::Expired { ids } => self.notify_edges(|| EdgeOut::Expired(ids.clone())),
@@ -418,6 +431,7 @@ impl Order {
             match event {
                 StoreOut::Durable { up_to, used_bytes, .. } => {
                     self.snapshots.on_log_growth(used_bytes);
+                    self.disk_space.volume.pacer.on_log_write(now, self.timings.disk_lag(now).1, used_bytes);
                     self.timings.on_durable(now, up_to);
                     self.replica.on_durable(now, up_to);
                 }
@@ -461,7 +475,7 @@ impl Order {
                     self.disk_space.state_size = state_size;
                     self.apply_feed.on_applied(index);
                     self.replica.applied = self.apply_feed.applied;
-                    self.timings.on_applied(now, index);
+                    self.timings.on_applied(now, index, &self.disk_space.volume.pacer);
                     for (edge_id, up_to) in applied_sequences {
                         self.unapplied.on_applied(edge_id, up_to);
                     }
@@ -481,6 +495,10 @@ impl Order {
                     self.notify_edges(|| EdgeOut::Expired(ids.clone()));
                 }
                 ApplyOut::Expired { to, ids } => self.outbox.push((to, Msg::Expired { ids })),
+                ApplyOut::LeaseReply { to, id, reply } if to == self.replica.node_id() => {
+                    self.advance_lease_request(id, Some(reply))
+                }
+                ApplyOut::LeaseReply { to, id, reply } => self.outbox.push((to, Msg::LeaseReply { id, reply })),
                 ApplyOut::Digest { index, digest } => {
                     self.broadcast(&Msg::Digest { index, digest });
                     self.compare_digest(self.replica.node_id(), index, digest);
@@ -515,6 +533,9 @@ impl Order {
                             reads.push(edge_reads);
                         }
                     }
+                    EdgeIn::LeaseRequests(requests) => requests
+                        .into_iter()
+                        .for_each(|(tag, request)| self.send_lease_request(now, edge_id, tag, request)),
                     EdgeIn::Defragment => self.reclaimer.request(),
                     EdgeIn::MemberChange { tag, change } => {
                         self.on_change_request(now, Requester::Client { edge_id: edge_id as u8, tag }, change);

@@ -106,12 +106,16 @@ pub enum Status {
     Lost = 52,
     #[error("puts that keep their old value copy too many bytes per second: try again later, or send the value")]
     TooManyCopies = 53,
+    #[error(
+        "the request, or the end of its lease, would delete more keys than --max-atomic-records allows; split it, or compact"
+    )]
+    TooManyRecords = 54,
 }
 
 impl Status {
     pub fn from_code(code: u16) -> Option<Status> {
         use Status::*;
-        const ALL: [Status; 44] = [
+        const ALL: [Status; 45] = [
             Ok,
             Malformed,
             SessionExpired,
@@ -156,6 +160,7 @@ impl Status {
             TooLarge,
             Lost,
             TooManyCopies,
+            TooManyRecords,
         ];
         ALL.into_iter().find(|status| *status as u16 == code)
     }

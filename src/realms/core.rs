@@ -18,7 +18,7 @@ use quorate_state::timers::ById;
 use quorate_state::{Command, Table, Timers};
 
 use super::reply::{self, Status};
-use super::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm};
+use super::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm, WorkLimits};
 
 /// Stores a configuration of the cluster. Of the following command kinds, clients can submit only `OPEN_SESSION` and
 /// `CLOSE_SESSION`.
@@ -37,6 +37,8 @@ pub const RAISE_LEVEL: u8 = 7;
 pub const ANNOUNCE: u8 = 8;
 /// Drops lost keys. See `loss::DropCommand`.
 pub const DROP: u8 = 9;
+/// Replaces the `WorkLimits`.
+pub const SET_LIMITS: u8 = 10;
 
 /// A one-byte query that returns all announcements.
 pub const ANNOUNCEMENTS: u8 = b'a';
@@ -67,6 +69,7 @@ mod tag {
     pub const NEXT_SESSION_ID: u8 = b'n';
     pub const ORIGIN: u8 = b'o';
     pub const SESSION: u8 = b's';
+    pub const LIMITS: u8 = b'w';
 }
 
 /// Whether a command may be applied, judged by its origin and sequence number.
@@ -110,7 +113,9 @@ pub struct Core {
     /// - `l`: the feature level, u16. Absent at level 1.
     /// - `a` node u8: its announcement.
     /// - `d` checksum u64 BE: a lost leaf that was dropped.
+    /// - `w`: the `WorkLimits`, once they have been set.
     tables: [Table; 1],
+    pub limits: WorkLimits,
     /// The cluster's current feature level.
     level: u16,
     origins: Vec<(Origin, u64)>,
@@ -258,6 +263,7 @@ impl Default for Core {
         Core {
             tables: [Table::new()],
             level: 1,
+            limits: WorkLimits::default(),
             origins: Vec::new(),
             last_origin_index: 0,
             has_dirty_origins: false,
@@ -449,7 +455,10 @@ impl Core {
 
 impl Realm for Core {
     fn supports(&self, kind: u8) -> bool {
-        matches!(kind, CONFIG | SNAPSHOT | OPEN_SESSION | CLOSE_SESSION | EXPIRE | RAISE_LEVEL | ANNOUNCE | DROP)
+        matches!(
+            kind,
+            CONFIG | SNAPSHOT | OPEN_SESSION | CLOSE_SESSION | EXPIRE | RAISE_LEVEL | ANNOUNCE | DROP | SET_LIMITS
+        )
     }
 
     fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
@@ -460,6 +469,11 @@ impl Realm for Core {
                 Status::Ok
             }
             SNAPSHOT | DROP => Status::Ok,
+            SET_LIMITS => WorkLimits::decode(payload).map_or(Status::Malformed, |limits| {
+                self.limits = limits;
+                self.tables[0].put(&[tag::LIMITS], payload);
+                Status::Ok
+            }),
             OPEN_SESSION => {
                 self.open_session(ctx, payload, effects);
                 return Progress::Done;
@@ -542,6 +556,9 @@ impl Realm for Core {
                 tag::LEVEL => {
                     let level = value.try_into().map(u16::from_le_bytes);
                     self.level = level.map_err(|_| inconsistency_error("the feature level"))?;
+                }
+                tag::LIMITS => {
+                    self.limits = WorkLimits::decode(value).ok_or_else(|| inconsistency_error("the limits"))?
                 }
                 tag::ANNOUNCEMENTS | tag::CONFIG | tag::DROPPED | tag::BOOTS | tag::NEXT_SESSION_ID => {}
                 _ => return Err(inconsistency_error("a record of an unknown kind")),

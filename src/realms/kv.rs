@@ -10,12 +10,15 @@ mod auto_compaction;
 mod changes;
 mod compaction;
 mod current_keys;
+mod deletion;
+mod events;
 mod execution;
 mod follow;
 mod forward;
 mod guarded_put;
 mod import;
 mod lease;
+pub mod lease_requests;
 mod limits;
 pub(crate) mod loss;
 mod maintenance;
@@ -32,6 +35,9 @@ mod read_view;
 mod store;
 #[cfg(test)]
 mod tests;
+mod tombstones;
+mod unordered;
+mod version;
 mod write;
 
 /// The commands and queries of this realm. Some belong to the native protocol, and the rest are internal to the servers.
@@ -66,9 +72,10 @@ pub use read::{continuation_key, remaining_range};
 pub use read_view::ReadView;
 pub(crate) use store::KEYS;
 use store::{LEASES, META, Store};
+pub use unordered::UnorderedCursor;
 
 use super::reply::{self, Status};
-use super::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm};
+use super::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm, WorkLimits};
 
 /// The maximum number of records that one turn may visit.
 pub const VISITS_PER_TURN: usize = 1_000;
@@ -79,7 +86,7 @@ const QUERY_BASE_VISITS: usize = 2;
 /// The maximum number of keys that one turn may delete. Each deletion costs a lookup and two writes.
 const DELETES_PER_TURN: usize = 250;
 /// The number of deletions that one `COMPACT_STEP` command frees from the history. Other changes are cheaper to free and count
-/// for less; see `Store::free_history`.
+/// for less; see `Kv::free_history`.
 const FREES_PER_STEP: usize = 250;
 /// The maximum number of `COMPACT_STEP` commands that are proposed but not yet applied. Several are allowed, so that one can be
 /// applied while the next is being replicated.
@@ -115,6 +122,11 @@ pub struct Kv {
     /// The last finished execution, kept so that the next command can reuse its buffers.
     spare_execution: Option<Box<execution::Execution>>,
     plan_state: plan::PlanState,
+    /// Set if the unfinished command has only history left to free.
+    paused_freeing: Option<compaction::Freeing>,
+    /// The revision before the unfinished command.
+    command_start_revision: Option<u64>,
+    limits: WorkLimits,
     /// The latest known cluster time, from which the remaining time of leases is computed.
     latest_time: Nanos,
     /// The cluster time of the last command. Unlike `latest_time`, it is never ahead of the time of the next command.
@@ -184,6 +196,9 @@ impl Kv {
             execution: None,
             spare_execution: None,
             plan_state: plan::PlanState::default(),
+            paused_freeing: None,
+            command_start_revision: None,
+            limits: WorkLimits::default(),
             latest_time: Nanos(0),
             applied_at: Nanos(0),
             watch_detail: Cell::new(WatchDetail::Off),
@@ -228,34 +243,17 @@ impl Kv {
         self.store.compact_revision
     }
 
+    pub fn tombstone_count(&self) -> usize {
+        self.store.tombstones.len()
+    }
+
     /// The number of bytes that compaction could free, and the maximum size of the history in bytes.
     pub fn history_bytes(&self) -> (u64, u64) {
-        (self.store.history_bytes(), self.history_bytes_max)
+        (self.store.history_bytes() + self.store.covered_bytes(), self.history_bytes_max)
     }
 
-    /// Tells the watches that events were omitted, so that each of them queries the history. That query checks the watcher's
-    /// permissions again.
-    fn force_watch_resync(&self, effects: &mut Effects) {
-        if self.watch_detail.get() != WatchDetail::Off {
-            let start = effects.changes.len();
-            effects.changes.extend_from_slice(&[0; 16]);
-            write::close_group(self.store.revision + 1, start, ops::EVENTS_OMITTED, &mut effects.changes);
-        }
-    }
-}
-
-impl Realm for Kv {
-    fn supports(&self, kind: u8) -> bool {
-        (ops::WRITE..=ops::PUT).contains(&kind)
-    }
-
-    fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
-        self.latest_time = self.latest_time.max(ctx.ticks);
-        self.applied_at = ctx.ticks;
-        self.level = ctx.level;
-        self.store.tables[KEYS].trim_read_cache();
-        self.store.history.trim_read_cache();
-        self.auto_compactor.advance(ctx.ticks, self.store.revision);
+    #[inline]
+    fn execute(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
         let payload_u64 = command.payload.try_into().map(u64::from_le_bytes);
         let status = match (command.envelope.kind, payload_u64) {
             (ops::WRITE, _) => return self.apply_write(ctx, command, effects),
@@ -282,14 +280,7 @@ impl Realm for Kv {
                 Status::Ok
             }
             (ops::COMPACT_STEP, _) => {
-                // From feature level 2 on, each step frees more changes. At level 1, freeing millions of small writes is so slow
-                // that the history exceeds its maximum size and writes are rejected.
-                let freed_count = self.free_history(FREES_PER_STEP, if self.level > 1 { 32 } else { 1 });
-                // A member that replays its log may apply many steps in a row. Report the freed changes as work, so that the
-                // apply stage ends its turn in time. The count is capped, because a large step mostly frees changes that need no
-                // key lookup.
-                effects.work = visits_to_work(freed_count.min(VISITS_PER_TURN));
-                self.leader.pending_compact_steps = self.leader.pending_compact_steps.saturating_sub(1);
+                effects.work = visits_to_work(self.compact_step());
                 Status::Ok
             }
             (ops::SET_BUDGET, Ok(bytes)) => {
@@ -299,6 +290,43 @@ impl Realm for Kv {
             _ => Status::Malformed,
         };
         reply::write_status(&mut effects.reply, status, self.store.revision);
+        Progress::Done
+    }
+
+    /// Tells the watches that events were omitted, so that each of them queries the history. That query checks the watcher's
+    /// permissions again.
+    fn force_watch_resync(&self, effects: &mut Effects) {
+        if self.watch_detail.get() != WatchDetail::Off {
+            let start = effects.changes.len();
+            effects.changes.extend_from_slice(&[0; 16]);
+            write::close_group(self.store.revision + 1, start, ops::EVENTS_OMITTED, &mut effects.changes);
+        }
+    }
+}
+
+impl Realm for Kv {
+    fn supports(&self, kind: u8) -> bool {
+        (ops::WRITE..=ops::PUT).contains(&kind)
+    }
+
+    fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
+        self.latest_time = self.latest_time.max(ctx.ticks);
+        self.applied_at = ctx.ticks;
+        self.level = ctx.level;
+        self.limits = ctx.limits;
+        self.store.tables[KEYS].trim_read_cache();
+        self.store.history.trim_read_cache();
+        self.auto_compactor.advance(ctx.ticks, self.store.revision);
+        let start_revision = self.command_start_revision.take().unwrap_or(self.store.revision);
+        let mut progress = Progress::Done;
+        match self.paused_freeing.take() {
+            Some(freeing) => self.continue_freeing(freeing),
+            None => progress = self.execute(ctx, command, effects),
+        }
+        if progress == Progress::Pending || self.paused_freeing.is_some() {
+            self.command_start_revision = Some(start_revision);
+            return Progress::Pending;
+        }
         Progress::Done
     }
 
@@ -335,7 +363,7 @@ impl Realm for Kv {
 
     fn summary_fn(&self, table: usize) -> Option<SummaryFn> {
         // `rebuild` needs only the keys of deletion records, so it asks for 0 bytes of their values and for no other records.
-        (table == KEYS).then_some(|_, record| (!store::split_record(record).1.is_live()).then_some(0))
+        (table == KEYS).then_some(|_, record| (!version::split_record(record).1.is_live()).then_some(0))
     }
 
     /// Executes a query in a single turn. If the reply is partial, the client continues with another query.
@@ -364,7 +392,7 @@ impl Realm for Kv {
 
     /// Stores the counters in the `META` table under the key `m`. Their order is part of the snapshot format.
     fn flush(&mut self) {
-        assert!(self.execution.is_none(), "a command is in progress: its batch is not finished");
+        assert!(self.command_start_revision.is_none(), "a command is in progress: its batch is not finished");
         let store = &mut self.store;
         let counters = [
             store.revision,
@@ -423,7 +451,13 @@ impl Realm for Kv {
         }
         self.store.change_bytes = history.bytes_from(self.store.first_unfreed_change);
         self.store.rebuild_deleted_keys();
-        if self.store.deleted_keys.len() + self.store.live_keys != self.store.tables[KEYS].len() {
+        self.store.tombstones = tombstones::Tombstones::load(&self.store.tables[META])
+            .ok_or_else(|| inconsistency_error("its range tombstones"))?;
+        let covered_count =
+            self.store.tables[KEYS].len().checked_sub(self.store.deleted_keys.len() + self.store.live_keys);
+        if covered_count
+            .is_none_or(|count| count > self.store.tombstones.iter().map(|tombstone| tombstone.key_count).sum())
+        {
             return Err(inconsistency_error("the number of its deleted keys"));
         }
         if self.store.revision < self.store.compact_revision {

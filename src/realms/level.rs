@@ -13,7 +13,8 @@ pub const OLDEST_LEVEL: u16 = 3;
 /// The level of release 0.3.1. From this level on, the realms apply stricter limits to commands.
 pub const LIMITS_LEVEL: u16 = 4;
 
-/// The level of release 0.4.0. It adds the plain put, and commands that free a large last revision and that drop lost keys.
+/// The level of release 0.4.0. It adds the plain put, range tombstones, `WorkLimits`, lease renewals without the log, and commands
+/// that free a large last revision and that drop lost keys.
 pub const STORAGE_LEVEL: u16 = 5;
 
 /// The newest feature level that this build reports to the other members as supported.

@@ -18,6 +18,7 @@ pub mod reject;
 mod tests;
 pub mod tree;
 pub mod v2;
+mod work_limits;
 
 pub use current_view::CurrentView;
 pub use machine::{ApplyResult, HaltError, Machine};
@@ -27,6 +28,7 @@ use quorate_base::{Index, Nanos};
 pub use quorate_protocol::reply::{self, Status};
 use quorate_state::checkpoint::SummaryFn;
 use quorate_state::{Command, History, PrefetchSet, Table};
+pub use work_limits::WorkLimits;
 
 /// The log position and time at which a command is applied. Both are the same on all replicas.
 #[derive(Clone, Copy, Debug, Default)]
@@ -40,6 +42,7 @@ pub struct ApplyContext {
     /// The cluster's current feature level. A command must behave as it did in the release that introduced this level, or
     /// replicas that run different releases would diverge.
     pub level: u16,
+    pub limits: WorkLimits,
 }
 
 /// A command's output for the edges. The caller owns the buffers and reuses their capacity.

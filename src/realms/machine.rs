@@ -230,7 +230,7 @@ impl Machine {
         if let Some(drop) = crate::loss::DropCommand::decode(command) {
             self.end_drop(&drop.ranges);
         }
-        let ctx = &ApplyContext { level: self.core.level(), ..*ctx };
+        let ctx = &ApplyContext { level: self.core.level(), limits: self.core.limits, ..*ctx };
         let Some(target) = self.realm_mut(realm) else {
             return Err(HaltError::UnknownCommand { realm, kind });
         };
@@ -408,11 +408,6 @@ impl Machine {
 
     /// Replaces all state with a snapshot's parts, given as (realm, table number, contents). Missing parts are empty.
     pub fn install(&mut self, parts: Vec<(u8, u8, LoadedPart)>) -> Result<(), InconsistentState> {
-        *self = Machine::from_parts(parts)?.rebuild()?;
-        Ok(())
-    }
-
-    fn from_parts(parts: Vec<(u8, u8, LoadedPart)>) -> Result<Machine, InconsistentState> {
         let mut machine = Machine::new();
         for (realm, table_index, part) in parts {
             let target = machine.realm_mut(realm);
@@ -427,12 +422,9 @@ impl Machine {
                 return Err(InconsistentState { realm: "machine", reason });
             }
         }
-        Ok(machine)
-    }
-
-    fn rebuild(mut self) -> Result<Machine, InconsistentState> {
-        self.realms_mut().into_iter().try_for_each(|(_, realm)| realm.rebuild())?;
-        Ok(self)
+        machine.realms_mut().into_iter().try_for_each(|(_, realm)| realm.rebuild())?;
+        *self = machine;
+        Ok(())
     }
 
     /// Sets the cluster's members, which the leader publishes in `/zookeeper/config`.

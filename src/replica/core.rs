@@ -277,6 +277,8 @@ impl Replica {
             | Msg::MemberChangeResult { .. }
             | Msg::LeafRequest { .. }
             | Msg::LeafResponse { .. }
+            | Msg::LeaseRequest { .. }
+            | Msg::LeaseReply { .. }
             | Msg::FetchDelta { .. }
             | Msg::FetchSnapshot { .. } => {
                 unreachable!("returned to the caller above")

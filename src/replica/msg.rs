@@ -227,10 +227,20 @@ pub enum Msg {
         id: u64,
         bytes: Vec<u8>,
     },
+    /// Asks the leader to renew leases, or for their remaining time. It is sent from feature level 5 on.
+    LeaseRequest {
+        epoch: Epoch,
+        id: u64,
+        request: Vec<u8>,
+    },
+    LeaseReply {
+        id: u64,
+        reply: Vec<u8>,
+    },
 }
 
 /// The highest message kind that this build knows. Kinds are numbered from 1, in the order in which they were added.
-const KIND_MAX: u8 = 29;
+const KIND_MAX: u8 = 31;
 
 /// The size of the four `u32` fields at the start of a frame.
 const HEADER_BYTES: usize = 16;
@@ -247,6 +257,7 @@ impl Msg {
         matches!(
             self,
             Msg::Forward { .. }
+                | Msg::LeaseRequest { .. }
                 | Msg::KeepAlives { .. }
                 | Msg::Expired { .. }
                 | Msg::Digest { .. }
@@ -254,6 +265,7 @@ impl Msg {
                 | Msg::MemberChangeResult { .. }
                 | Msg::LeafRequest { .. }
                 | Msg::LeafResponse { .. }
+                | Msg::LeaseReply { .. }
         )
     }
 
@@ -277,11 +289,13 @@ impl Msg {
             | Msg::SnapshotRequest { epoch, .. }
             | Msg::HeartbeatResponse { epoch, .. }
             | Msg::Forward { epoch, .. }
+            | Msg::LeaseRequest { epoch, .. }
             | Msg::Membership { epoch, .. } => Some(epoch),
             Msg::BatchRequest { .. }
             | Msg::BatchResponse { .. }
             | Msg::LeafRequest { .. }
             | Msg::LeafResponse { .. }
+            | Msg::LeaseReply { .. }
             | Msg::KeepAlives { .. }
             | Msg::Expired { .. }
             | Msg::Digest { .. }
@@ -371,6 +385,8 @@ impl Msg {
             Msg::LeafRequest { id, request } => writer.u8(27).u64(*id).bytes(request),
             Msg::LeafResponse { id, bytes } => writer.u8(28).u64(*id).bytes(bytes),
             Msg::MembershipRequest => writer.u8(29),
+            Msg::LeaseRequest { epoch, id, request } => writer.u8(30).u64(epoch.0).u64(*id).bytes(request),
+            Msg::LeaseReply { id, reply } => writer.u8(31).u64(*id).bytes(reply),
         };
         let fixed_len = (out.len() - start - HEADER_BYTES) as u32;
         for batch in batches {
@@ -523,6 +539,8 @@ impl Msg {
             27 => Msg::LeafRequest { id: reader.u64()?, request: reader.bytes()? },
             28 => Msg::LeafResponse { id: reader.u64()?, bytes: reader.bytes()? },
             29 => Msg::MembershipRequest,
+            30 => Msg::LeaseRequest { epoch: reader.epoch()?, id: reader.u64()?, request: reader.bytes()? },
+            31 => Msg::LeaseReply { id: reader.u64()?, reply: reader.bytes()? },
             _ => return None,
         };
         batches.is_empty().then_some(msg)

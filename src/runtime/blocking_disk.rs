@@ -3,6 +3,7 @@
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_base::ports::{BlockingDisk, CommandPosition, DiskFault, File, PageReader, TempFile};
 use quorate_base::{Block, PAGE};
@@ -112,17 +113,22 @@ impl PageReader for DataDir {
     fn create_temp_file(&self) -> Option<Arc<dyn TempFile>> {
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
         let file = rustix::fs::open(self.path(), flags, Mode::RUSR | Mode::WUSR).ok()?;
-        Some(Arc::new(UnnamedFile(Some(file.into()))))
+        Some(Arc::new(UnnamedFile(Some(file.into()), AtomicU64::new(0))))
     }
 }
 
-struct UnnamedFile(Option<std::fs::File>);
+/// The size of this process's temporary files, which no listing of the directory shows.
+pub(crate) static TEMP_FILE_BYTES: AtomicU64 = AtomicU64::new(0);
+
+struct UnnamedFile(Option<std::fs::File>, AtomicU64);
 
 impl TempFile for UnnamedFile {
     fn append(&self, bytes: &[u8]) -> Option<u64> {
         let file = self.0.as_ref()?;
         let offset = file.metadata().ok()?.len();
-        file.write_all_at(bytes, offset).ok().map(|()| offset)
+        file.write_all_at(bytes, offset).ok()?;
+        [&self.1, &TEMP_FILE_BYTES].iter().for_each(|total| _ = total.fetch_add(bytes.len() as u64, Ordering::Relaxed));
+        Some(offset)
     }
 
     fn read(&self, offset: u64, len: usize) -> Option<Vec<u8>> {
@@ -134,6 +140,7 @@ impl TempFile for UnnamedFile {
 impl Drop for UnnamedFile {
     /// Freeing a large file takes too long for an event loop.
     fn drop(&mut self) {
+        TEMP_FILE_BYTES.fetch_sub(*self.1.get_mut(), Ordering::Relaxed);
         let file = self.0.take();
         _ = crate::threads::spawn("close", move || drop(file));
     }

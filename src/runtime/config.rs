@@ -108,6 +108,19 @@ keys! {
         pub pin: PinPolicy,
         /// The I/O runtime [default: io_uring, or epoll where io_uring is forbidden]
         pub runtime: Runtime,
+        /// Microseconds for which an event loop spins after its last work, before it sleeps. This saves wake-ups, and needs a CPU
+        /// for each loop [default: 0]
+        pub busy_poll_us: u32,
+        /// Whether checkpoints, transfers and other background work slow down while the log is being written [default: true]
+        #[arg(num_args = 0..=1, default_missing_value = "true")]
+        pub pace_background_io: bool,
+        /// A checkpoint begins after this much log at the latest, which keeps the replay after a crash short. The log may always
+        /// grow by the size of the last checkpoint [default: 1G]
+        pub max_replay: Size,
+        /// Maximum number of keys of a lease, ephemeral znodes of a session, and records that one request deletes one by one, or 0
+        /// for no limit. Other writes wait for such deletions. The leader's value applies to the whole cluster [default: the
+        /// cluster's current value, at first 0]
+        pub max_atomic_records: u32,
         /// Whether the leader compacts the history of the native and etcd keys when it nears its budget [default: true]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub kv_auto_compact: bool,
@@ -190,6 +203,10 @@ pub struct Config {
     pub topology: Topology,
     /// The I/O runtime. If `None`, the node uses io_uring where the kernel allows it, and epoll otherwise.
     pub runtime: Option<Runtime>,
+    pub busy_poll: Nanos,
+    pub paces_background_io: bool,
+    pub replay_bytes: Option<u64>,
+    pub atomic_records_max: Option<u32>,
     /// The maximum number of client connections. If `None`, the number is derived from the open file limit.
     pub connections_max: Option<usize>,
     pub kv_auto_compact: bool,
@@ -214,6 +231,7 @@ impl Config {
 
 /// The largest configurable number of client connections.
 const CONNECTIONS_MAX: usize = 1 << 20;
+const REPLAY_BYTES_MIN: u64 = 16 << 20;
 const TIMEOUT_MS_MAX: u64 = 3_600_000;
 
 impl Args {
@@ -290,6 +308,21 @@ impl Args {
         }
         let [view, operate, read_all] = subjects.map(|names| names.clone().unwrap_or_default());
         Ok(Permissions::Granted { view, operate, read_all })
+    }
+
+    /// Validates `busy-poll-us`. A loop that spins on a shared CPU delays the loop that it waits for.
+    fn busy_poll(&self, loops: &[LoopSpec], topology: &Topology) -> Result<Nanos, ConfigError> {
+        let time = Nanos(1000 * u64::from(self.busy_poll_us.unwrap_or(0)));
+        let loop_count = loops.iter().filter(|spec| spec.stages != [layout::Stage::Storage]).count();
+        let reason = match self.runtime {
+            _ if time == Nanos(0) => return Ok(time),
+            Some(Runtime::Glommio) => "the runtime glommio cannot spin; choose io_uring or epoll".into(),
+            _ if loop_count <= topology.quota.unwrap_or(topology.cpus.len()) => return Ok(time),
+            _ => format!(
+                "each of the {loop_count} event loops needs its own CPU, but the process may use {topology}; lower --cores"
+            ),
+        };
+        Err(config_error("busy-poll-us", reason))
     }
 
     /// Validates the arguments without accessing the system.
@@ -375,6 +408,10 @@ impl Args {
         if self.runtime == Some(Runtime::Glommio) && !cfg!(feature = "glommio") {
             return Err(config_error("runtime", NO_GLOMMIO));
         }
+        if self.max_replay.is_some_and(|Size(bytes)| bytes < REPLAY_BYTES_MIN) {
+            return Err(config_error("max-replay", format!("at least {}M", REPLAY_BYTES_MIN >> 20)));
+        }
+        let loops = layout::layout(cores, &topology, self.pin.unwrap_or_default());
         let log = self.log.as_deref().unwrap_or("info");
         Ok(Config {
             node: NodeId(node),
@@ -395,7 +432,11 @@ impl Args {
             permissions: SharedPermissions::new(permissions),
             tls,
             host_tls: None,
-            loops: layout::layout(cores, &topology, self.pin.unwrap_or_default()),
+            busy_poll: self.busy_poll(&loops, &topology)?,
+            paces_background_io: self.pace_background_io.unwrap_or(true),
+            replay_bytes: self.max_replay.map(|Size(bytes)| bytes),
+            atomic_records_max: self.max_atomic_records,
+            loops,
             topology,
             runtime: self.runtime,
             connections_max: self.max_connections,

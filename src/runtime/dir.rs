@@ -9,13 +9,15 @@ use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use quorate_base::ports::{self, DiskFault};
 use quorate_base::{BlockMut, Index, PAGE};
+use quorate_observe::{IoPacer, Task};
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::fill::Fill;
+use crate::fill::{Fill, paced};
 use crate::late_writes;
 
 const LOCK_FILE: &str = "lock";
@@ -58,6 +60,8 @@ pub struct DataDir {
     path: PathBuf,
     handle: File,
     is_read_only: bool,
+    /// Set when the node's stages exist.
+    pub(crate) pacer: OnceLock<Arc<IoPacer>>,
     _lock: Option<File>,
 }
 
@@ -75,7 +79,8 @@ impl DataDir {
         // system here, because it must not prevent the start.
         write!(lock, "{}", std::process::id()).or_else(ignore_disk_full).map_err(open_error)?;
         let handle = File::open(path).map_err(open_error)?;
-        let dir = DataDir { path: path.to_owned(), handle, is_read_only: false, _lock: Some(lock) };
+        let dir =
+            DataDir { path: path.to_owned(), handle, is_read_only: false, pacer: OnceLock::new(), _lock: Some(lock) };
         for dir_entry in fs::read_dir(path).map_err(open_error)? {
             let path = dir_entry.map_err(open_error)?.path();
             if path.file_name().and_then(|name| name.to_str()).is_some_and(is_temporary) {
@@ -109,7 +114,7 @@ impl DataDir {
             Err(e) => return Err(open_error(e)),
         };
         let handle = File::open(path).map_err(open_error)?;
-        Ok(DataDir { path: path.to_owned(), handle, is_read_only: true, _lock: lock })
+        Ok(DataDir { path: path.to_owned(), handle, is_read_only: true, pacer: OnceLock::new(), _lock: lock })
     }
 
     pub fn path(&self) -> &Path {
@@ -154,23 +159,28 @@ impl DataDir {
     /// Creates a file and fills it with `len` zero bytes. A snapshot reuses `SPARE_FILE` instead, if that exists. Fails if `file`
     /// exists, so that no log is overwritten.
     pub fn create(&self, file: ports::File, len: u64) -> Result<(), DiskFault> {
-        self.create_file(file, len, Fill::Throttled)
+        self.create_file(file, len, Fill::Throttled).map(drop)
     }
 
     /// Like `create`, but without pauses between the writes. Use it before the event loops start, when no other writes compete
     /// for the disk. It never reuses `SPARE_FILE`, because a `BlockingDisk` cannot truncate that file to the right length.
     pub fn create_unthrottled(&self, file: ports::File, len: u64) -> Result<(), DiskFault> {
-        self.create_file(file, len, Fill::Fast)
+        self.create_file(file, len, Fill::Fast).map(drop)
     }
 
-    pub(crate) fn create_file(&self, file: ports::File, len: u64, fill: Fill) -> Result<(), DiskFault> {
+    fn pacer(&self) -> Arc<IoPacer> {
+        self.pacer.get().cloned().unwrap_or_default()
+    }
+
+    /// Returns the result of `Fill::apply`.
+    pub(crate) fn create_file(&self, file: ports::File, len: u64, fill: Fill) -> Result<Duration, DiskFault> {
         let attempt = || {
             self.check_writable()?;
             if self.path_of(file).try_exists()? {
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, "it exists already"));
             }
             if fill != Fill::Fast && file.snapshot_index().is_some() && self.take_spare(file)? {
-                return Ok(());
+                return Ok(Duration::ZERO);
             }
             // Once page files exist, most snapshot files are small checkpoint roots. Delete the spare file if it is large,
             // because the page files need its space.
@@ -183,7 +193,7 @@ impl DataDir {
                 && len == 0
                 && fs::rename(self.path.join(SPARE_PAGES_FILE), self.path_of(file)).is_ok()
             {
-                return self.sync();
+                return self.sync().map(|()| Duration::ZERO);
             }
             // Remove the partial file on failure, because a snapshot may need its space.
             self.write_zeroed(file, len, fill).inspect_err(|_| drop(fs::remove_file(self.temp_path(file))))
@@ -241,15 +251,14 @@ impl DataDir {
         attempt().map_err(|e| disk_fault("truncation", file, len, e))
     }
 
-    /// Punches a hole, and then pauses for as long as that took.
+    /// Punches a hole, and then pauses.
     pub fn discard(&self, file: ports::File, offset: u64, len: u64) -> Result<(), DiskFault> {
         let attempt = || {
-            let (started_at, handle) =
-                (Instant::now(), open_with_retry(OpenOptions::new().write(true), &self.path_of(file))?);
+            let handle = open_with_retry(OpenOptions::new().write(true), &self.path_of(file))?;
             fallocate(&handle, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, len)?;
-            handle.sync_all().map(|()| std::thread::sleep(started_at.elapsed()))
+            handle.sync_all()
         };
-        attempt().map_err(|e| disk_fault("discarding", file, offset, e))
+        paced(&self.pacer(), Task::Reclaim, attempt).map(drop).map_err(|e| disk_fault("discarding", file, offset, e))
     }
 
     /// Renames `SPARE_FILE` to `file`, or returns false if there is no spare. First cuts off the last page, which holds the old
@@ -291,14 +300,14 @@ impl DataDir {
         self.path.join(SPARE_FILE)
     }
 
-    fn write_zeroed(&self, file: ports::File, len: u64, fill: Fill) -> io::Result<()> {
+    fn write_zeroed(&self, file: ports::File, len: u64, fill: Fill) -> io::Result<Duration> {
         let (final_path, temp_path) = (self.path_of(file), self.temp_path(file));
         let temp_file = open_with_retry(private_options().truncate(true).custom_flags(libc::O_DIRECT), &temp_path)?;
         late_writes::lock_for_writing(&temp_file)?;
-        fill.apply(&temp_file, len)?;
+        let write_time = fill.apply(&temp_file, len, &self.pacer())?;
         temp_file.sync_all()?;
         fs::rename(&temp_path, &final_path)?;
-        self.sync()
+        self.sync().map(|()| write_time)
     }
 
     fn check_writable(&self) -> io::Result<()> {

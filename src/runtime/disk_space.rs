@@ -50,7 +50,8 @@ fn allocated_bytes(dir: &Path) -> u64 {
 
 /// Returns the directory's disk limit and its current usage, in bytes.
 pub fn measure(dir: &Path, configured_limit: Option<u64>) -> io::Result<(u64, u64)> {
-    let used_bytes = allocated_bytes(dir);
+    let used_bytes =
+        allocated_bytes(dir) + crate::blocking_disk::TEMP_FILE_BYTES.load(std::sync::atomic::Ordering::Relaxed);
     let available_bytes = usable_bytes(dir, used_bytes)?;
     Ok((configured_limit.unwrap_or(u64::MAX).min(available_bytes), used_bytes))
 }

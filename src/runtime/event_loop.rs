@@ -72,6 +72,7 @@ pub struct EventLoop {
     /// Whether this round has accepted a connection. The stage group does not notice one that goes to another edge.
     has_accepted: bool,
     dial_timeout: Nanos,
+    busy_poll: Nanos,
     waker: Arc<LoopWaker>,
     counters: Arc<LoopCounters>,
 }
@@ -113,6 +114,7 @@ impl EventLoop {
             has_closing_send: false,
             has_accepted: false,
             dial_timeout: setup.dial_timeout,
+            busy_poll: setup.busy_poll,
             waker: setup.waker,
             counters: setup.counters,
         };
@@ -128,7 +130,7 @@ impl EventLoop {
             if self.waker.mark_awake() {
                 stage_group.on_wake();
             }
-            let now = self.process_events(&mut completions, buffers, stage_group);
+            let mut now = self.process_events(&mut completions, buffers, stage_group);
             // Coalesce keep-alives only if they are frequent. Delaying rare ones would save nothing.
             let is_frequent = now.since(last_round_at) < COALESCE_DELAY;
             last_round_at = now;
@@ -154,6 +156,10 @@ impl EventLoop {
             } else {
                 0
             };
+            if is_idle && self.busy_poll > Nanos(0) {
+                let Some(time) = self.spin(deadline, buffers, &mut completions) else { continue };
+                (now, quiet_rounds) = (time, 0);
+            }
             if is_idle && self.waker.try_sleep() {
                 let timeout = if deadline == Nanos::MAX { deadline } else { deadline.since(now) };
                 if quiet_rounds >= QUIET_ROUNDS && self.sockets.in_use() > COALESCE_EVENTS_MAX && timeout > Nanos(0) {
@@ -165,6 +171,20 @@ impl EventLoop {
                 }
             } else {
                 self.kernel.submit();
+            }
+        }
+    }
+
+    /// Polls for up to `busy_poll`. Returns the current time if the loop should sleep, because nothing has happened.
+    fn spin(&mut self, deadline: Nanos, buffers: &mut BufferPool, completions: &mut Vec<Completion>) -> Option<Nanos> {
+        let end = clock::now().plus(self.busy_poll);
+        loop {
+            self.kernel.poll();
+            self.kernel.reap(buffers, completions);
+            match clock::now() {
+                now if !completions.is_empty() || self.waker.is_notified() || now >= deadline => return None,
+                now if now >= end => return Some(now),
+                _ => std::hint::spin_loop(),
             }
         }
     }

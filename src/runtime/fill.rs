@@ -5,47 +5,65 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
-use quorate_base::BlockMut;
+use quorate_base::{BlockMut, Nanos};
+use quorate_observe::{IoPacer, Task};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
+
+use crate::clock;
 
 /// The size of each write that fills a new file with zeros. It is small, so that concurrent log writes are barely delayed.
 const FILL_CHUNK_BYTES: usize = 256 << 10;
 /// Replaces `FILL_CHUNK_BYTES` when no other writes compete for the disk.
 const FAST_FILL_CHUNK_BYTES: usize = 4 << 20;
-/// A segment is filled only if the log has used the previous one for this many times the duration of a fill.
-const INTERVAL_TO_FILL_RATIO: u32 = 8;
+/// A segment is filled only if the log has used the previous one for this many times the duration of those writes.
+const INTERVAL_TO_FILL_RATIO: u32 = 16;
+/// The log may be waiting for the same thread to create a segment.
+const PAUSE_MAX: Nanos = Nanos(50_000_000);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fill {
     /// Writes zeros at full speed.
     Fast,
-    /// Writes zeros, and leaves half of the disk's time to client requests.
+    /// Writes zeros, with pauses. Stops early if the log will soon need the file.
     Throttled,
     /// Only allocates the blocks. They read as zeros, but the first write to each also updates the file system's journal.
     Allocate,
 }
 
+/// Runs a blocking operation of a background task, and then pauses for at least as long as it took. Returns its duration.
+pub fn paced(pacer: &IoPacer, task: Task, operation: impl FnOnce() -> io::Result<()>) -> io::Result<Duration> {
+    let started_at = clock::now();
+    pacer.mark(task, Nanos::MAX);
+    let (result, now) = (operation(), clock::now());
+    pacer.mark(task, now);
+    let work = now.since(started_at);
+    std::thread::sleep(Duration::from_nanos(work.plus(pacer.pause_after(now, work)).min(PAUSE_MAX).0));
+    result.map(|()| Duration::from_nanos(work.0))
+}
+
 impl Fill {
-    /// Fills the first `len` bytes of a file that has no data.
-    pub fn apply(self, file: &File, len: u64) -> io::Result<()> {
-        let chunk_bytes = match self {
-            Fill::Fast => FAST_FILL_CHUNK_BYTES,
-            Fill::Throttled => FILL_CHUNK_BYTES,
-            Fill::Allocate => match fallocate(file, FallocateFlags::empty(), 0, len) {
-                Err(Errno::OPNOTSUPP | Errno::NOSYS) => return Fill::Throttled.apply(file, len),
-                result => return Ok(result?),
-            },
-        };
-        let zeros = BlockMut::zeroed(chunk_bytes.min(len as usize)).freeze();
+    /// Fills the first `len` bytes of a file that has no data. Returns the time that throttled writes need for all of them.
+    pub fn apply(self, file: &File, len: u64, pacer: &IoPacer) -> io::Result<Duration> {
+        let chunk_bytes = if self == Fill::Fast { FAST_FILL_CHUNK_BYTES } else { FILL_CHUNK_BYTES };
+        let (zeros, log_bytes_max) =
+            (BlockMut::zeroed(chunk_bytes.min(len as usize)).freeze(), pacer.log_bytes.read() + len / 2);
+        let mut write_time = Duration::ZERO;
         for offset in (0..len).step_by(chunk_bytes) {
-            let started_at = Instant::now();
-            file.write_all_at(&zeros.padded()[..chunk_bytes.min((len - offset) as usize)], offset)?;
-            if self == Fill::Throttled {
-                std::thread::sleep(started_at.elapsed());
+            let is_urgent = self == Fill::Allocate || pacer.log_bytes.read() > log_bytes_max;
+            if is_urgent {
+                match fallocate(file, FallocateFlags::empty(), offset, len - offset) {
+                    Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
+                    result => return Ok(result.map(|()| write_time.mul_f64(len as f64 / offset.max(1) as f64))?),
+                }
+            }
+            let write = || file.write_all_at(&zeros.padded()[..chunk_bytes.min((len - offset) as usize)], offset);
+            match is_urgent || self == Fill::Fast {
+                true => write()?,
+                false => write_time += paced(pacer, Task::Fill, write)?,
             }
         }
-        Ok(())
+        Ok(write_time)
     }
 }
 
@@ -54,20 +72,18 @@ impl Fill {
 #[derive(Default)]
 pub struct SegmentFiller {
     last_request_at: Option<Instant>,
-    /// How long the last fill with zeros took.
+    /// How long the writes of the last fill with zeros took.
     fill_time: Duration,
 }
 
 impl SegmentFiller {
-    pub fn fill<T>(&mut self, create: impl FnOnce(Fill) -> T) -> T {
+    pub fn fill<E>(&mut self, create: impl FnOnce(Fill) -> Result<Duration, E>) -> Result<(), E> {
         let started_at = Instant::now();
         let interval = self.last_request_at.replace(started_at).map(|time| started_at - time);
         if interval.is_some_and(|interval| interval < INTERVAL_TO_FILL_RATIO * self.fill_time) {
-            return create(Fill::Allocate);
+            return create(Fill::Allocate).map(drop);
         }
-        let result = create(Fill::Throttled);
-        self.fill_time = started_at.elapsed();
-        result
+        create(Fill::Throttled).map(|time| self.fill_time = time)
     }
 }
 
@@ -80,7 +96,7 @@ mod tests {
         for (fill_time, expected_fill) in [(Duration::from_secs(60), Fill::Allocate), (Duration::ZERO, Fill::Throttled)]
         {
             let mut filler = SegmentFiller { last_request_at: Some(Instant::now()), fill_time };
-            assert_eq!(filler.fill(|fill| fill), expected_fill);
+            assert_eq!(filler.fill(Err), Err(expected_fill));
         }
     }
 }

@@ -118,6 +118,10 @@ pub trait Kernel {
     fn submit_queued(&mut self);
     /// Submits the queued requests and polls for completions without blocking.
     fn submit(&mut self);
+    /// Like `submit`, but may skip the system call if it would have no effect.
+    fn poll(&mut self) {
+        self.submit();
+    }
     /// Submits the queued requests and sleeps until a completion arrives, the waker fires or `timeout` expires.
     fn park(&mut self, timeout: Nanos);
     /// Like `park`, but completions of small sends alone do not end the sleep.

@@ -27,6 +27,8 @@ pub struct LoopSetup {
     /// The number of receive buffers that all connections share. Must be a power of two.
     pub buffer_count: u16,
     pub dial_timeout: Nanos,
+    /// How long the loop spins before it sleeps.
+    pub busy_poll: Nanos,
 }
 
 impl LoopSetup {
@@ -44,6 +46,7 @@ impl LoopSetup {
             waker,
             counters: Arc::default(),
             buffer_count: 128,
+            busy_poll: Nanos(0),
             dial_timeout: Nanos::from_millis(1_000),
         }
     }

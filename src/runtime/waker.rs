@@ -52,6 +52,10 @@ impl LoopWaker {
         *self.task_waker.lock().expect("the mutex is not poisoned") = Some(task_waker);
     }
 
+    pub(super) fn is_notified(&self) -> bool {
+        self.state.load(Ordering::Relaxed) == NOTIFIED
+    }
+
     /// Marks the loop as asleep. Returns false if `wake` was called since `mark_awake`, in which case the loop must poll again
     /// instead of sleeping.
     pub(super) fn try_sleep(&self) -> bool {

@@ -166,7 +166,7 @@ impl Callers {
             swarm.params.batch_max().min(quorate_doors::native::wire::BODY_MAX as usize + 512) - 1024;
         let workload = Workload {
             bulk_count_max: if rng.chance(0.7) || !swarm.has_large_requests {
-                0
+                swarm.work_limits.map_or(0, |limits| 10 + 2 * u64::from(limits.tombstone_keys))
             } else {
                 (command_bytes_max as u64 / 100).min(600)
             },

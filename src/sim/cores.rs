@@ -13,6 +13,8 @@ use quorate_pipeline::layout::{Endpoint, PinPolicy, Stage, Topology, layout};
 use quorate_pipeline::node::CoreStages;
 use quorate_pipeline::stage_group::Ports;
 use quorate_pipeline::stages::{LastTurns, Stages};
+use quorate_realms::WorkLimits;
+use quorate_realms::machine::STORAGE_LEVEL;
 
 use crate::callers::Callers;
 use crate::faults::SwarmConfig;
@@ -171,9 +173,26 @@ impl World {
     /// and a short, dense fault phase.
     pub fn with_edges(seed: u64) -> World {
         let mut rng = Rng::new(seed ^ 0xed6e << 32);
+        World::from_swarm_with_callers(seed, World::small_swarm(&mut rng), rng)
+    }
+
+    /// Like `with_edges`, for native and etcd clients. The deletion of a few keys counts as large, and writes a range tombstone.
+    pub fn with_deletions(seed: u64) -> World {
+        let mut rng = Rng::new(seed ^ 0xde1 << 32);
+        let swarm = SwarmConfig {
+            work_limits: Some(WorkLimits { tombstone_keys: *rng.pick(&[0, 1, 3, 10]), ..WorkLimits::default() }),
+            has_zk_clients: false,
+            cores: *rng.pick(&[1, 1, 1, 4]),
+            ..World::small_swarm(&mut rng)
+        };
+        let feature_level = swarm.feature_level.max(STORAGE_LEVEL - u16::from(swarm.has_upgrades));
+        World::from_swarm_with_callers(seed, SwarmConfig { feature_level, ..swarm }, rng)
+    }
+
+    fn small_swarm(rng: &mut Rng) -> SwarmConfig {
         let (voter_count, has_etcd_clients) = (*rng.pick(&[1, 3]), rng.chance(0.3));
         let is_small = |swarm: &SwarmConfig| swarm.voter_count == voter_count && swarm.params.segment_bytes < 1 << 20;
-        let swarm = SwarmConfig {
+        SwarmConfig {
             has_etcd_clients,
             has_zk_clients: !has_etcd_clients,
             cores: *rng.pick(&[2, 3, 4, 4, 8]),
@@ -181,10 +200,7 @@ impl World {
             fault_interval_us: rng.between(40_000, 140_000),
             fault_phase_max: Nanos::from_millis(2_000),
             has_large_requests: rng.chance(0.1),
-            ..std::iter::repeat_with(|| Callers::random_swarm(&mut rng))
-                .find(is_small)
-                .expect("the iterator never ends")
-        };
-        World::from_swarm_with_callers(seed, swarm, rng)
+            ..std::iter::repeat_with(|| Callers::random_swarm(rng)).find(is_small).expect("the iterator never ends")
+        }
     }
 }

@@ -163,6 +163,7 @@ pub struct SwarmConfig {
     pub has_etcd_clients: bool,
     /// Whether callers may send large values, and hundreds of keys in one request.
     pub has_large_requests: bool,
+    pub work_limits: Option<quorate_realms::WorkLimits>,
     pub has_consul_clients: bool,
     /// Whether the nodes serve Consul's DNS interface.
     pub has_dns: bool,
@@ -330,6 +331,7 @@ impl SwarmConfig {
             has_consul_clients: false,
             has_dns: false,
             has_large_requests: true,
+            work_limits: None,
             cores: 1,
             enabled_faults,
         }

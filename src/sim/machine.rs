@@ -9,7 +9,7 @@ use quorate_base::channel::noop_waker;
 use quorate_base::ports::{Datagrams, Disk, DiskEvent, File, Listener, Net, NetEvent, Turn};
 use quorate_base::{Block, ChangeOutcome, ClusterId, ConnId, Incarnation, MemberId, Nanos, NodeId, Origin, Rng};
 use quorate_checker::RegisterOp;
-use quorate_doors::etcd::{self, Etcd, PasswordWorker};
+use quorate_doors::etcd::{self, Etcd, JobQueue};
 use quorate_doors::zk::{self, Config, ServerStats, Zk};
 use quorate_doors::{Doors, RequestLimits, consul, native};
 use quorate_journal::{self as journal, ExpectedOwner, OpenError, RecoveryReport};
@@ -264,6 +264,7 @@ pub fn tuning(swarm: &SwarmConfig, seed: u64) -> Tuning {
     tuning.order.transfer_retained_bytes = swarm.params.usable_bytes() / 2;
     tuning.order.reclaim_interval = Nanos::from_millis(1_000);
     tuning.order.idle_disk_bytes = 512 << 10;
+    tuning.order.work_limits = swarm.work_limits;
     tuning.order.log_params = swarm.params;
     tuning.checkpoints.spare_page_bytes = 8 << 10;
     tuning.window_bytes = 64 << 10;
@@ -451,7 +452,7 @@ fn build_edge(origin: Origin, channels: EdgeChannels, swarm: &SwarmConfig, zk_st
     let settings = swarm.has_zk_clients.then_some(Settings { enforce_quota: true, ..Settings::default() });
     let config = Config { timeout_ms: (100, 40_000), per_address_max: 0, settings, ..Config::default() };
     let zk = Zk::new(origin, Arc::new(config), zk_stats);
-    let password_worker = PasswordWorker::new(4, usize::from(origin.edge_id()) + 1);
+    let password_worker = JobQueue::new(4, usize::from(origin.edge_id()) + 1);
     // Leaders compact revisions older than this.
     let retention = Retention::Period(Nanos::from_millis(500).0);
     let policy = swarm.has_etcd_clients.then_some(StoragePolicy { retention, ..StoragePolicy::default() });

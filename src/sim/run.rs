@@ -21,6 +21,10 @@ pub enum Scenario {
     Cores,
     /// Like `Cores`, with shorter and smaller worlds.
     Edges,
+    /// Like `Edges`, with many range tombstones.
+    Deletions,
+    /// Sends the commands that affect the most records to a large state.
+    LongCommands,
     /// Damages all members, and limits their memory and their disks.
     Storage,
     /// Adds non-members that connect to the peer ports.
@@ -47,6 +51,8 @@ pub fn run(scenario: Scenario, seed: u64, prints_trace: bool) -> RunResult {
         Scenario::Native | Scenario::Etcd | Scenario::Consul => World::with_callers(seed, scenario),
         Scenario::Cores => World::with_cores(seed),
         Scenario::Edges => World::with_edges(seed),
+        Scenario::Deletions => World::with_deletions(seed),
+        Scenario::LongCommands => World::with_work_limit(seed),
         Scenario::Storage => World::with_storage_limits(seed),
         Scenario::Outsiders => World::with_outsiders(seed),
         Scenario::FirstSeconds => World::with_first_seconds(seed),
@@ -55,7 +61,7 @@ pub fn run(scenario: Scenario, seed: u64, prints_trace: bool) -> RunResult {
     if prints_trace {
         println!("{:#?}", world.swarm);
     }
-    if scenario == Scenario::Storage {
+    if matches!(scenario, Scenario::Storage | Scenario::LongCommands) {
         world.run_storage_script();
     }
     world.run();

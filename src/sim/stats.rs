@@ -32,6 +32,8 @@ stats! {
     damaged_transfers,
     dropped_losses,
     large_states,
+    /// The most range tombstones that existed at once.
+    tombstones,
     crashes_in_recovery,
     halts,
     /// The number of worlds in which the cluster raised its feature level.
@@ -203,6 +205,14 @@ impl Stats {
                 ("transfers from damaged members", self.damaged_transfers),
                 ("losses that were dropped", self.dropped_losses),
                 ("states larger than the memory", self.large_states),
+            ],
+            Scenario::LongCommands => vec![("range tombstones at once", self.tombstones)],
+            Scenario::Deletions => vec![
+                ("range tombstones at once", self.tombstones),
+                ("snapshot installs", self.installs),
+                ("events of native watches", self.native_events),
+                ("leases renewed", self.leases_renewed),
+                ("leases and sessions that expired", self.leases_expired),
             ],
             Scenario::Outsiders => vec![
                 ("elections", self.elections),

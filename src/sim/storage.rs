@@ -3,6 +3,7 @@
 
 mod client;
 pub mod damage;
+mod long_commands;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -110,6 +111,9 @@ struct Script<'a> {
 impl Script<'_> {
     fn run(&mut self, is_large: bool) -> Result<()> {
         self.await_all("the feature level is raised", |process| process.core.order.level() == FEATURE_LEVEL)?;
+        if self.world.swarm.work_limits.is_some() {
+            return self.send_long_commands();
+        }
         self.world.stats.large_states += u64::from(is_large);
         let has_peers = self.world.swarm.voter_count > 1;
         match self.rng.below(4) {

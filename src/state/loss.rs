@@ -138,6 +138,17 @@ pub fn catch<R>(on_damage: OnDamage, query: impl FnOnce() -> R) -> Result<R, Unr
     Err(error)
 }
 
+/// Whether the enclosing `catch` will return an error.
+pub fn has_failed() -> bool {
+    SCOPE.with_borrow(|scope| matches!(scope, Some((_, Some(_)))))
+}
+
+/// Runs the reads of a command's next step in advance. If this returns true, the command must pause, because the repair may need its
+/// thread.
+pub fn awaits_repair<R>(reads: impl FnOnce() -> R) -> bool {
+    scope().is_none() && matches!(catch(OnDamage::Retry, reads), Err(Unreadable::Repairing))
+}
+
 /// The argument of the enclosing `catch`, if there is one.
 pub(crate) fn scope() -> Option<OnDamage> {
     SCOPE.with_borrow(|scope| Some(scope.as_ref()?.0))

@@ -26,6 +26,7 @@ mod paging;
 mod prefetch;
 #[cfg(test)]
 mod tests;
+mod unordered;
 
 use std::ops::Bound;
 
@@ -51,6 +52,7 @@ pub(crate) use prefetch::prefetch_line;
 pub use prefetch::prefetch_lines;
 use quorate_base::checksum::{hash64, hash128_seeded};
 use triomphe::Arc;
+pub use unordered::UnorderedScan;
 
 /// The longest key, in bytes. `TableKey` enforces it.
 pub const KEY_MAX: usize = 32 * 1024;
@@ -196,6 +198,18 @@ impl Table {
                 Children::Inners(inners) => node = &inners[index],
             }
         }
+    }
+
+    /// Counts the records from `from` up to, but not including, `end`.
+    pub fn count_range(&self, from: &[u8], end: Option<&[u8]>) -> u64 {
+        end.map_or(self.count, |end| self.rank(end)).saturating_sub(self.rank(from))
+    }
+
+    /// Counts the records whose keys start with `prefix`.
+    pub fn count_prefix(&self, prefix: &[u8]) -> u64 {
+        let end =
+            prefix.iter().rposition(|byte| *byte < u8::MAX).map(|last| [&prefix[..last], &[prefix[last] + 1]].concat());
+        self.count_range(prefix, end.as_deref())
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {

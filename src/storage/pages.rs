@@ -12,6 +12,7 @@ use quorate_base::ports::File;
 use quorate_base::{Block, ClusterId, Index, Nanos, checksum};
 use quorate_journal::message::{Base, CheckpointPacing};
 use quorate_journal::pages::{Extent, Root, locate};
+use quorate_observe::IoPacer;
 use roots::RootFiles;
 use slots::Slots;
 
@@ -24,9 +25,13 @@ use crate::snapshot_files::PageFiles;
 const EXTENTS_IN_FLIGHT_MAX: usize = 8;
 /// The maximum number of extents that are in memory and not yet durable.
 const UNWRITTEN_EXTENTS_MAX: usize = 16;
-/// The minimum write rate of a checkpoint that has a log allowance. Such checkpoints are frequent.
+/// While the log is being written, one extent is in flight, and one more for each this many that are due.
+const BACKLOG_PER_WRITE: u64 = 8;
+/// The assumed speed of the disk, from which the pause after an extent is computed.
+const DISK_BYTES_PER_SEC: u64 = 256 << 20;
+/// The write rate beside an idle log, for a checkpoint that has a log allowance. Such checkpoints are frequent.
 const FREQUENT_BYTES_PER_SEC: u64 = 16 << 20;
-/// The minimum write rate of any other checkpoint.
+/// The same for any other checkpoint.
 const RARE_BYTES_PER_SEC: u64 = 128 << 20;
 
 /// An operation on a page file or a root file.
@@ -71,6 +76,7 @@ pub struct PageWriter {
     /// Whether a write has found the file system full since the last root was sealed.
     is_disk_full: bool,
     pub outbox: Vec<StorageOut>,
+    pub pacer: Arc<IoPacer>,
 }
 
 /// The checkpoint that is being written.
@@ -79,8 +85,9 @@ struct Attempt {
     /// The earlier checkpoint whose extents this one may reuse.
     parent: Option<Arc<Root>>,
     plan: Option<Plan>,
-    started_at: Nanos,
-    /// This many bytes may be written at once. The rest is written at the minimum rate.
+    /// When the next extent may be written if it is not due.
+    next_write_at: Nanos,
+    /// This many bytes may be written at once. The rest is paced.
     due_bytes: u64,
     queue: VecDeque<(u64, Block)>,
     /// The extents whose writes have started, in order.
@@ -107,11 +114,14 @@ impl Attempt {
         self.queue.len() + self.extents.len() - self.durable_count
     }
 
-    fn next_write_at(&self, extent_bytes: u64) -> Nanos {
-        let submitted_bytes = self.extents.len() as u64 * extent_bytes;
-        let Some(plan) = self.plan.filter(|_| submitted_bytes > self.due_bytes) else { return Nanos(0) };
-        let rate = if plan.log_allowance_bytes.is_some() { FREQUENT_BYTES_PER_SEC } else { RARE_BYTES_PER_SEC };
-        self.started_at.plus(Nanos::for_bytes(submitted_bytes, rate))
+    /// The number of extents that are due, and whose writes have not started.
+    fn due_count(&self, extent_bytes: u64) -> u64 {
+        self.plan.map_or(u64::MAX, |_| (self.due_bytes / extent_bytes + 1).saturating_sub(self.extents.len() as u64))
+    }
+
+    fn idle_interval(&self, extent_bytes: u64) -> Nanos {
+        let is_frequent = self.plan.is_some_and(|plan| plan.log_allowance_bytes.is_some());
+        Nanos::for_bytes(extent_bytes, if is_frequent { FREQUENT_BYTES_PER_SEC } else { RARE_BYTES_PER_SEC })
     }
 }
 
@@ -129,6 +139,7 @@ impl PageWriter {
             is_stopping: false,
             is_disk_full: false,
             outbox: Vec::new(),
+            pacer: Arc::default(),
         }
     }
 
@@ -144,7 +155,7 @@ impl PageWriter {
     pub fn begin(&mut self, now: Nanos, base: Base, parent: Option<Arc<Root>>, plan: Option<Plan>) {
         let (queue, extents, phase) = (VecDeque::new(), Vec::new(), Phase::Extents);
         let attempt =
-            Attempt { base, parent, plan, started_at: now, due_bytes: 0, queue, extents, durable_count: 0, phase };
+            Attempt { base, parent, plan, next_write_at: now, due_bytes: 0, queue, extents, durable_count: 0, phase };
         assert!(self.attempt.replace(attempt).is_none(), "two checkpoints are written at once");
         self.attempt_id += 1;
         self.slots.refresh(&[]);
@@ -258,10 +269,15 @@ impl PageWriter {
             return Nanos::MAX;
         };
         while self.slots.busy.len() < EXTENTS_IN_FLIGHT_MAX && !attempt.queue.is_empty() && !self.is_changing_file {
-            let due_at = attempt.next_write_at(self.extent_bytes);
-            if due_at > now && !self.is_stopping {
-                return due_at;
+            let due_count = if self.is_stopping { u64::MAX } else { attempt.due_count(self.extent_bytes) };
+            let pause = self.pacer.pause_after(now, Nanos::for_bytes(self.extent_bytes, DISK_BYTES_PER_SEC));
+            if due_count == 0 && attempt.next_write_at > now {
+                return attempt.next_write_at;
             }
+            if pause > Nanos(0) && self.slots.busy.len() as u64 > due_count / BACKLOG_PER_WRITE {
+                break;
+            }
+            attempt.next_write_at = now.plus(attempt.idle_interval(self.extent_bytes).plus(pause));
             let (file, offset) = locate(self.slots.next_free(), self.extent_bytes);
             if !self.page_files.contains(&file) {
                 self.is_changing_file = true;

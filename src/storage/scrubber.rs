@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use quorate_base::{Nanos, checksum};
 use quorate_journal::pages::{Extent, Root, locate};
+use quorate_observe::Task;
 
 use crate::checkpointer::Checkpointer;
 use crate::disk::{DiskQueue, Op, OpResult, Request};
@@ -21,6 +22,7 @@ pub struct Scrubber {
     unverified_extents: BTreeSet<u64>,
     is_reading: bool,
     due_at: Nanos,
+    paused_until: Nanos,
     /// The minimum duration of a pass over all extents.
     period: Nanos,
     /// The number of the next extent in the pass over all extents, and when to read it. The field is `None` until the first pass
@@ -62,6 +64,9 @@ impl Scrubber {
     /// Starts the next read, if it is due. Returns the next deadline.
     pub fn poll(&mut self, now: Nanos, checkpointer: &Checkpointer, disk: &mut DiskQueue) -> Nanos {
         let Some(root) = checkpointer.root.as_ref().filter(|_| !self.is_reading) else { return Nanos::MAX };
+        if now < self.paused_until {
+            return self.paused_until;
+        }
         let mut next_extent = self.next_in_pass(now, root);
         while let Err(pass_due_at) = next_extent
             && !self.unverified_extents.is_empty()
@@ -85,6 +90,9 @@ impl Scrubber {
 
     pub fn on_read(&mut self, cx: &mut Context, checkpointer: &mut Checkpointer, extent: Extent, result: OpResult) {
         self.is_reading = false;
+        let (pacer, work) = (&cx.config.volume.pacer, Nanos::for_bytes(cx.config.extent_bytes, SCRUB_RATE));
+        pacer.mark(Task::Scrub, cx.now);
+        self.paused_until = cx.now.plus(pacer.pause_after(cx.now, work));
         cx.config.volume.checkpoints.scrubbed_bytes.add(cx.config.extent_bytes);
         let is_intact = matches!(result, Ok(Some(block)) if checksum::hash64(&block) == extent.checksum);
         // An extent that the newest checkpoint no longer uses may have been overwritten during the read.

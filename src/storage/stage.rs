@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use quorate_base::channel::{self, Rx, Tx};
 use quorate_base::ports::{Disk, DiskEvent, Turn};
 use quorate_base::{ClusterId, Nanos};
-use quorate_observe::Throttle;
+use quorate_observe::{Task, Throttle};
 use quorate_state::checkpoint::ColdLeaves;
 
 use crate::CheckpointConfig;
@@ -84,7 +84,8 @@ impl Storage {
         seed: u64,
         channels: StorageChannels,
     ) -> Storage {
-        let pages = PageWriter::new(cluster, config.extent_bytes, files);
+        let mut pages = PageWriter::new(cluster, config.extent_bytes, files);
+        pages.pacer = config.volume.pacer.clone();
         Storage {
             disk: DiskQueue::default(),
             disk_events: VecDeque::new(),
@@ -358,6 +359,9 @@ impl Storage {
     fn publish_metrics(&self) {
         let (volume, index) = (&self.cx.config.volume, &self.checkpointer.index);
         let counters = &volume.checkpoints;
+        if self.checkpointer.active_index().is_some() {
+            volume.pacer.mark(Task::Checkpoint, self.cx.now);
+        }
         volume.is_receiving.set(self.receiver.is_receiving().into());
         counters.used_bytes.set(index.size_bytes());
         counters.damaged_extents.set(index.damaged_count() as u64);

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate_journal::pages::Root;
-use quorate_observe::{Buckets, Counter, counters};
+use quorate_observe::{Buckets, Counter, IoPacer, counters};
 use quorate_state::loss::{LostRange, Unreadable};
 use quorate_state::table::LeafRequest;
 
@@ -96,6 +96,7 @@ pub struct VolumeStats {
     /// 1 while the node exceeds its memory budget although it has evicted all that it can.
     pub is_memory_full: Counter,
     pub checkpoints: CheckpointCounters,
+    pub pacer: Arc<IoPacer>,
     pub checkpoint_times: Arc<Buckets>,
     /// The bytes of all batches that this process has applied.
     pub log_bytes: Counter,

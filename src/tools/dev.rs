@@ -46,6 +46,9 @@ pub struct Args {
     /// Memory for each node, such as 2G [default: an equal share of four fifths of the machine's]
     #[arg(long)]
     memory: Option<quorate_runtime::config::Size>,
+    /// More flags of `quorate serve` for each node.
+    #[arg(last = true)]
+    serve_flags: Vec<String>,
 }
 
 #[derive(clap::Subcommand)]

@@ -5,6 +5,7 @@ mod disk;
 mod host;
 mod ports;
 mod secrets;
+mod tuning;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -51,6 +52,11 @@ impl Report {
 
     fn info(&mut self, topic: &str, message: impl Into<String>, remedy: impl Into<String>) {
         self.add(topic, "info", message, remedy);
+    }
+
+    /// Adds a finding that affects only the latency, and therefore not the exit status.
+    fn advise(&mut self, topic: &str, message: impl Into<String>, is_slow: bool, remedy: &str) {
+        if is_slow { self.info(topic, message, remedy) } else { self.ok(topic, message) }
     }
 
     fn warn(&mut self, topic: &str, message: impl Into<String>, remedy: impl Into<String>) {
@@ -104,6 +110,7 @@ pub fn run(args: Args) -> Result<ExitCode> {
     host::check_clock(&mut report);
     host::check_io_uring(&config, &mut report);
     host::check_limits(&config, running_node.as_ref().and_then(|node| node.pid), &mut report);
+    tuning::check(&config, running_node.as_ref().and_then(|node| node.pid), &mut report);
     ports::check(&config, running_node.as_ref(), &mut report);
     check_credentials(&config, &mut report);
     match &fetch("/cluster") {

@@ -29,6 +29,7 @@ mod stalled_watchers;
 mod startup;
 mod storage;
 mod storage_figures;
+mod tail;
 mod tidy;
 mod tls;
 mod upgrade;

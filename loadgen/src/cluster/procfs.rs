@@ -117,7 +117,7 @@ impl MachineStats {
 }
 
 /// Parses the steal time, which is the eighth number in the first line of `/proc/stat`.
-fn stolen_us(stat: &str) -> u64 {
+pub fn stolen_us(stat: &str) -> u64 {
     let ticks = stat.lines().next().and_then(|line| line.split_whitespace().nth(8)?.parse::<u64>().ok());
     ticks.unwrap_or(0) * 1_000_000 / TICKS_PER_SECOND
 }

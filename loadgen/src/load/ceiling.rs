@@ -56,6 +56,7 @@ pub fn measure(plan: &Plan, secs: u64) -> Result<Option<Ceiling>, RunError> {
         phases: Vec::new(),
         poisson: false,
         tick_us: 0,
+        explain: false,
         preload: false,
         watchers: 0,
         warmup: 0,

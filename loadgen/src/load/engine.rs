@@ -81,6 +81,8 @@ pub struct Engine<D> {
     /// The number of operations that have ended, with any outcome.
     finished_op_count: u64,
     pub recorder: Recorder,
+    /// How long the thread spins before it sleeps.
+    pub busy_poll: u64,
 }
 
 impl<D: Driver> Engine<D> {
@@ -113,6 +115,7 @@ impl<D: Driver> Engine<D> {
             has_protocol_mismatch: false,
             finished_op_count: 0,
             recorder,
+            busy_poll: 0,
         })
     }
 
@@ -210,8 +213,16 @@ impl<D: Driver> Engine<D> {
             .min(self.next_reconnect_at)
             .min(self.recorder.next_tick())
             .min(next_resend_at);
-        let timeout = deadline.saturating_sub(self.clock.now());
-        self.poll.wait(Some(timeout), &mut self.ready_events)
+        let mut now = self.clock.now();
+        let spin_until = deadline.min(now + self.busy_poll);
+        while now < spin_until {
+            self.poll.wait(Some(0), &mut self.ready_events)?;
+            if !self.ready_events.is_empty() {
+                return Ok(());
+            }
+            now = self.clock.now();
+        }
+        self.poll.wait(Some(deadline.saturating_sub(now)), &mut self.ready_events)
     }
 
     /// Sends operations while slots are free. Returns a placeholder `NextOp::Op` if all slots are busy. Otherwise returns the

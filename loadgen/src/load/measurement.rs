@@ -41,6 +41,8 @@ pub struct Measurement {
     pub fault: Option<Result<fault::FaultReport>>,
     /// The statistics of the clients that watch keys during the run, if the plan has any.
     pub watcher_stats: Option<WatcherStats>,
+    /// The causes of the writes above the p99, the most frequent first.
+    pub tail: Vec<super::tail::Cause>,
     pub ceiling: Option<Ceiling>,
     /// The files in which the operations were recorded for `loadgen verify`, one per thread.
     pub history_files: Vec<PathBuf>,

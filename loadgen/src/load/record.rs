@@ -94,6 +94,8 @@ pub struct Stats {
     pub bytes_out: u64,
     /// The number of errors per code. A code is either a protocol error code or one of the `CODE_*` constants below.
     pub error_codes: BTreeMap<i32, u64>,
+    /// Only with `--explain`.
+    pub slow_writes: Vec<super::tail::SlowWrite>,
 }
 
 pub const CODE_TIMEOUT: i32 = -1_000_001;
@@ -118,6 +120,7 @@ pub fn code_name(protocol: Protocol, code: i32) -> String {
 
 impl Stats {
     pub fn merge(&mut self, other: &Stats) {
+        self.slow_writes.extend(&other.slow_writes);
         self.read.merge(&other.read);
         self.write.merge(&other.write);
         self.late_sends += other.late_sends;

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::check::history::HistoryWriter;
 use crate::clock::SECOND;
 use crate::load::record::{CODE_UNSENT, GapTracker, OpStats, Stats, record};
+use crate::load::tail::SlowestWrites;
 use crate::wire::{FinishedOp, Op, OpKind, Verdict};
 
 /// One thread's measurements for one second.
@@ -42,6 +43,7 @@ pub struct Recorder {
     /// The stamp of the last finished operation. For a read, the stamp is the number that identifies the returned value. It is
     /// updated only while `failures` is `Some`.
     pub last_stamp: u64,
+    pub slowest_writes: Option<SlowestWrites>,
 }
 
 impl Recorder {
@@ -62,6 +64,7 @@ impl Recorder {
             history_writer,
             failures: None,
             last_stamp: 0,
+            slowest_writes: None,
         }
     }
 
@@ -104,6 +107,7 @@ impl Recorder {
             (self.in_window(finished_op.intended_at), self.in_window(finished_op.finished_at));
         let op_stats = stats_for(&mut self.stats, finished_op.op.kind);
         if began_in_window {
+            self.slowest_writes.iter_mut().for_each(|writes| writes.add(finished_op));
             record(&mut op_stats.latency, finished_op.finished_at.saturating_sub(finished_op.intended_at));
             if self.is_open_loop {
                 record(&mut op_stats.service_time, finished_op.finished_at - finished_op.sent_at);
@@ -170,6 +174,7 @@ impl Recorder {
     }
 
     pub fn end(&mut self) {
+        self.stats.slow_writes = self.slowest_writes.take().map(SlowestWrites::into_vec).unwrap_or_default();
         self.flush();
         self.next_tick = u64::MAX;
         self.window = (u64::MAX, u64::MAX);

@@ -21,6 +21,7 @@ use crate::load::record::GapTracker;
 use crate::load::recorder::SecondReport;
 use crate::load::shared::{SharedState, stop_flag};
 use crate::load::subprocess::ProcessPool;
+use crate::load::tail;
 use crate::load::watchers::WatcherPool;
 use crate::load::worker::{RunContext, SETUP_STEPS, history_part_path, spawn_workers};
 use crate::plan::Plan;
@@ -107,6 +108,7 @@ fn coordinate(
     let total_client_cpu_us = || procfs::process_cpu_us() + processes.map_or(0, ProcessPool::cpu_us);
     let client_cpu_before = total_client_cpu_us();
     let machine_before = MachineStats::now(plan.disk.as_deref());
+    let steal_sampler = plan.explain.then(|| thread::spawn(move || tail::sample_stolen_time(clock, end)));
     let fault = plan.fault.clone().map(|fault| {
         let plan = plan.clone();
         thread::spawn(move || {
@@ -165,6 +167,9 @@ fn coordinate(
     if let Some(error) = shared.take_error() {
         shared.add_note(format!("a load thread failed: {error}"));
     }
+    let explain = |samples: Vec<_>| tail::explain(plan, clock, (start, end), &aggregator.total, &samples);
+    let tail = steal_sampler
+        .and_then(|thread| explain(thread.join().ok()?).map_err(|error| shared.add_note(error.to_string())).ok());
     let notes = std::mem::take(&mut *shared.notes.lock().expect("not poisoned"));
     let servers = plan.pids.iter().zip(usage_before).zip(latest_usage);
     Some(Measurement {
@@ -184,6 +189,7 @@ fn coordinate(
         fault: fault
             .map(|thread| thread.join().unwrap_or_else(|_| Err(anyhow!("the fault injection thread panicked")))),
         watcher_stats,
+        tail: tail.unwrap_or_default(),
         ceiling: None,
         history_files: (0..plan.total_threads())
             .filter_map(|thread| Some(history_part_path(history_path?, thread)))

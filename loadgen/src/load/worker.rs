@@ -209,6 +209,8 @@ impl<'a, D: Driver> Worker<'a, D> {
         let generator = OpGenerator::new(rng, picker, plan.reads, StampGenerator::new(self.thread));
         let generator = generator.with_writes(plan.writes, shard, shard_count, plan.client_count() as u64);
         self.engine.set_depth(Some(plan.depth));
+        self.engine.busy_poll = 1_000 * u64::from(plan.busy_poll_us);
+        self.engine.recorder.slowest_writes = plan.explain.then(Default::default);
         self.engine.recorder.begin(warmup_start, (window_start, window_end));
         self.clock.sleep_until(warmup_start);
         if plan.is_open_loop() {

@@ -111,6 +111,12 @@ pub struct LoadArgs {
     /// Send only at multiples of this many microseconds, to save wake-ups (open loop only). Latencies include the delay
     #[arg(long, value_name = "US", default_value_t = 0)]
     pub tick_us: u16,
+    /// Spin for this many microseconds before sleeping. Each thread needs an idle CPU
+    #[arg(long, value_name = "US", default_value_t = 0)]
+    pub busy_poll_us: u32,
+    /// Attribute each write above the p99 to a cause, with the traces of a quorate cluster on this host (see docs/tuning.md)
+    #[arg(long)]
+    pub explain: bool,
 
     /// Number of keys
     #[arg(long, default_value_t = 10_000)]

@@ -181,6 +181,9 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
         object.insert("events_per_s".into(), round(watcher_stats.event_count as f64 / measurement.secs));
     }
     add_machine_metrics(plan, &measurement.machine, measurement.secs, &mut object);
+    if plan.explain {
+        object.insert("tail".into(), json!(measurement.tail));
+    }
     object.insert("ceiling".into(), json!(measurement.ceiling));
     object.insert("client_bound".into(), json!(is_client_bound(plan, measurement)));
     if let Some(Ok(fault)) = &measurement.fault {
@@ -376,6 +379,9 @@ pub fn format_table(plan: &Plan, measurement: &Measurement, report: Option<&Repo
     {
         let items: Vec<String> = codes.iter().map(|(name, count)| format!("{name} {count}")).collect();
         let _ = writeln!(text, "errors: {}", items.join(", "));
+    }
+    for cause in &measurement.tail {
+        let _ = writeln!(text, "above the p99: {cause}");
     }
     if measurement.total.rejections > 0 {
         let _ = writeln!(text, "rejected for lack of a leader, and retried: {}", measurement.total.rejections);

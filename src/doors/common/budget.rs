@@ -32,6 +32,10 @@ impl Budget {
         Budget { limit_bytes, used_bytes: Arc::default() }
     }
 
+    pub fn limit(&self) -> usize {
+        self.limit_bytes
+    }
+
     pub fn used(&self) -> usize {
         self.used_bytes.load(Ordering::Relaxed)
     }

@@ -190,6 +190,8 @@ pub struct PendingRequests {
     pub authenticated: Vec<ConnId>,
     /// The requested membership changes, each with the tag under which its result is returned.
     pub member_changes: Vec<(u64, MemberChange)>,
+    /// The same for requests to the leader's lease timers.
+    pub lease_requests: Vec<(u64, Vec<u8>)>,
     pub wants_defragment: bool,
     /// The work that sessions have charged through `Cx::spend`.
     pub work_spent: usize,

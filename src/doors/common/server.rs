@@ -67,9 +67,9 @@ pub trait Server: Sized + Send + Sync + 'static {
         Page::default()
     }
 
-    /// An optional worker with its own thread, for jobs that are too slow to run on an edge.
-    fn worker(&self) -> Option<Worker> {
-        None
+    /// Workers with their own threads, for jobs that are too slow to run on an edge.
+    fn workers(&self) -> Vec<Worker> {
+        Vec::new()
     }
 }
 
@@ -190,6 +190,8 @@ pub struct Page {
 pub struct Worker {
     /// The name of the worker's thread.
     pub name: &'static str,
+    /// Whether the thread pauses after each job while the log is being written.
+    pub is_paced: bool,
     /// Waits for a job, runs it, and returns the index of the edge to wake.
     pub work: Box<dyn FnMut() -> u8 + Send>,
 }

@@ -162,12 +162,12 @@ impl quorate_door::Server for Server {
     }
 
     /// The worker wakes edge 0 when probe results arrive.
-    fn worker(&self) -> Option<Worker> {
+    fn workers(&self) -> Vec<Worker> {
         let inbox = self.0.probe_results.clone();
         let work = move || {
             inbox.wait();
             0
         };
-        Some(Worker { name: "consul-checks", work: Box::new(work) })
+        vec![Worker { name: "consul-checks", is_paced: false, work: Box::new(work) }]
     }
 }

@@ -76,6 +76,10 @@ pub struct Config {
     pub mover: Option<Arc<MoverChannels>>,
     /// The memory limit for requests that this node forwards to the source cluster during a move.
     pub forward_budget: quorate_door::Budget,
+    /// The queue of the thread that computes hashes and snapshots. Tests have none, so that the edge does this work.
+    pub scan_queue: Option<Arc<crate::jobs::JobQueue>>,
+    /// The memory that one hash may use.
+    pub hash_bytes_max: usize,
 }
 
 impl Config {
@@ -124,6 +128,8 @@ impl Default for Config {
             node_metrics: Arc::default(),
             mover: None,
             forward_budget: Default::default(),
+            scan_queue: None,
+            hash_bytes_max: 8 << 20,
         }
     }
 }

@@ -11,7 +11,9 @@ use quorate_door::{
 use quorate_realms::kv::ops::reply_flag;
 use quorate_state::RealmId;
 
-use crate::realm::{TOKEN_IGNORED, TOKEN_MOVER, TOKEN_RECIPE_KEY, TOKEN_V2_API, announce, ok_reply, reply_of};
+use crate::realm::{
+    TOKEN_IGNORED, TOKEN_LEASE, TOKEN_MOVER, TOKEN_RECIPE_KEY, TOKEN_V2_API, announce, ok_reply, reply_of,
+};
 use crate::services::status;
 use crate::state::call::Phase;
 use crate::state::edge::Etcd;
@@ -59,8 +61,12 @@ impl Door for Etcd {
     }
 
     fn on_read_result(&mut self, session: &mut Session, cx: &mut Cx<'_>, token: u64, result: ReadResult<'_>) {
-        if !matches!(result, ReadResult::Reply(reply) if self.try_forward_call(cx.conn, token, reply)) {
-            session.on_read_result(self, cx, token, result);
+        match result {
+            ReadResult::Reply(reply) if token >> 32 == TOKEN_LEASE >> 32 => {
+                session.on_remaining_time(cx, token as u32, reply)
+            }
+            ReadResult::Reply(reply) if self.try_forward_call(cx.conn, token, reply) => {}
+            _ => session.on_read_result(self, cx, token, result),
         }
     }
 
@@ -111,6 +117,7 @@ impl Door for Etcd {
             || self.v2_waiters.has_woken()
             || !self.orphaned_keys.is_empty()
             || self.relays.has_messages()
+            || self.config.scan_queue.as_ref().is_some_and(|queue| queue.has_results(self.edge_index))
             || self.passwords.has_results(self.edge_index);
         if has_work { Nanos(0) } else { self.renewals.deadline() }
     }
@@ -127,6 +134,9 @@ impl Door for Etcd {
         let has_jwt = self.config.jwt.is_some();
         for (caller, result) in self.passwords.take_results(self.edge_index) {
             sessions.with_session(caller.conn, |session, cx| session.on_job_done(cx, caller.stream, result, has_jwt));
+        }
+        for (caller, _) in self.config.scan_queue.iter().flat_map(|queue| queue.take_results(self.edge_index)) {
+            sessions.with_session(caller.conn, |session, cx| session.on_scan_step(cx, caller.stream));
         }
         while self.v2_waiters.has_woken() && sessions.has_budget(0) {
             let Some((conn, stream)) = self.v2_waiters.pop_woken() else { break };
@@ -149,8 +159,11 @@ impl Door for Etcd {
         }
     }
 
-    fn on_internal_read(&mut self, token: u64, result: ReadResult<'_>, _sessions: &mut impl SessionAccess<Session>) {
-        self.respond_to_mover(token as u32, result);
+    fn on_internal_read(&mut self, token: u64, result: ReadResult<'_>, sessions: &mut impl SessionAccess<Session>) {
+        match result {
+            ReadResult::Reply(reply) if token == TOKEN_LEASE => self.renewals.on_leader_reply(reply, sessions),
+            _ => self.respond_to_mover(token as u32, result),
+        }
     }
 
     fn on_changes(

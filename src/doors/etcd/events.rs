@@ -145,7 +145,7 @@ impl Session {
         let result = match read_result {
             ReadResult::Reply(reply) if token & TOKEN_PRECHECK != 0 => self.on_precheck(door, cx, stream, reply),
             ReadResult::Reply(reply) => self.on_query_reply(door, cx, stream, reply),
-            ReadResult::KvView(view) => self.on_view(cx, stream, view),
+            ReadResult::KvView(view) => self.on_view(door, cx, stream, view),
             ReadResult::MemberChange(outcome) => self.on_member_change_result(door, cx, stream, outcome),
             ReadResult::Unconfirmed | ReadResult::Found(..) | ReadResult::CatalogView(_) | ReadResult::TreeView(..) => {
                 Err(TIMED_OUT)
@@ -163,7 +163,7 @@ impl Session {
         }
         self.on_progress_tick(door, cx);
         self.unpark(door, cx); // Resume the parked calls first, because a range scan may use up the turn.
-        self.step_next_scan(cx);
+        self.step_next_scan(door, cx);
         self.flush(door, cx);
         self.set_alarm(cx);
     }

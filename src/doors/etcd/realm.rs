@@ -30,6 +30,8 @@ pub(crate) const TOKEN_MOVER: u64 = 1 << 37;
 pub(crate) const TOKEN_PRECHECK: u64 = 1 << 38;
 /// Marks the token of the door's own write that creates the key of a lock or election. The low 32 bits identify its `PendingKey`.
 pub(crate) const TOKEN_RECIPE_KEY: u64 = 1 << 39;
+/// Marks the token of a request to the leader's lease timers.
+pub(crate) const TOKEN_LEASE: u64 = 1 << 40;
 
 /// The kinds of alarms and their names.
 pub const ALARMS: [(u64, &str); 2] = [(alarm::NO_SPACE, "NOSPACE"), (alarm::CORRUPT, "CORRUPT")];

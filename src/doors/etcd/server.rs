@@ -12,9 +12,9 @@ use quorate_realms::kv::activity::Activity;
 use quorate_realms::kv::ops::{Retention, StoragePolicy};
 
 use crate::config::{CLIENT_LISTENER, Config};
+use crate::jobs::JobQueue;
 use crate::jwt::{Jwt, JwtOptions};
 use crate::metrics::{self, EdgeMetrics};
-use crate::passwords::PasswordWorker;
 use crate::state::edge::Etcd;
 
 /// How much history is kept: `budget`, `all`, a time such as 10h, 30m or 5s, or a number of revisions.
@@ -105,7 +105,7 @@ fn load_jwt(options: &JwtOptions, host: &Host) -> Result<Jwt, ConfigError> {
 pub struct Server {
     config: Arc<Config>,
     connection_counts: Arc<ConnectionCounts>,
-    passwords: Arc<PasswordWorker>,
+    passwords: Arc<JobQueue>,
     /// The counters of each edge.
     metrics: Mutex<Vec<Arc<EdgeMetrics>>>,
     /// A recent copy of the `kv` realm's operation counts and auth revision, for the metrics page.
@@ -143,7 +143,9 @@ impl quorate_door::Server for Server {
         let jwt = config.jwt_options.as_ref().map(|options| load_jwt(options, host)).transpose();
         config.jwt = jwt?.map(Arc::new);
         config.secret.as_chunks_mut::<8>().0.iter_mut().for_each(|word| *word = (host.random)().to_le_bytes());
-        let passwords = PasswordWorker::new(config.password_cost, host.edge_count);
+        config.scan_queue = Some(Arc::new(JobQueue::new(0, host.edge_count)));
+        config.hash_bytes_max = host.forward_budget.limit();
+        let passwords = JobQueue::new(config.password_cost, host.edge_count);
         let (connection_counts, metrics, activity) = Default::default();
         Ok(Server { config: Arc::new(config), connection_counts, passwords: Arc::new(passwords), metrics, activity })
     }
@@ -179,9 +181,17 @@ impl quorate_door::Server for Server {
         }));
     }
 
-    /// Returns the work of the thread that hashes and verifies passwords.
-    fn worker(&self) -> Option<Worker> {
-        let passwords = self.passwords.clone();
-        Some(Worker { name: "passwords", work: Box::new(move || passwords.run_next_job()) })
+    fn workers(&self) -> Vec<Worker> {
+        let worker = |name, is_paced, queue: Arc<JobQueue>| Worker {
+            name,
+            is_paced,
+            work: Box::new(move || queue.run_next_job()),
+        };
+        let scans = self.config.scan_queue.clone();
+        scans
+            .map(|queue| worker("scans", true, queue))
+            .into_iter()
+            .chain([worker("passwords", false, self.passwords.clone())])
+            .collect()
     }
 }

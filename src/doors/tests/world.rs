@@ -16,7 +16,7 @@ use quorate_base::{
     BootCount, Chain, ChangeOutcome, ClusterId, ConnId, Epoch, Identity, Index, MemberChange, Nanos, NodeId, Origin,
     Rng,
 };
-use quorate_doors::etcd::{self, Etcd, PasswordWorker, metrics};
+use quorate_doors::etcd::{self, Etcd, JobQueue, metrics};
 use quorate_doors::native::wire::{self, Header, Hello, ParseResult, RequestKind};
 use quorate_doors::{Doors, RequestLimits, WeakView, consul, native, zk};
 use quorate_journal::message::Base;
@@ -38,7 +38,7 @@ pub struct World {
     pub edge: Edge,
     pub apply_stage: Apply,
     /// The password worker. Tests run its jobs explicitly, on the test thread.
-    pub password_worker: Arc<PasswordWorker>,
+    pub password_worker: Arc<JobQueue>,
     pub etcd_counters: Arc<metrics::EdgeMetrics>,
     pub net: FakeNet,
     pub now: Nanos,
@@ -103,7 +103,7 @@ impl World {
     }
 
     fn build(origin: Origin, limits: RequestLimits, etcd: etcd::Config, mut doors: Doors) -> World {
-        let password_worker = Arc::new(PasswordWorker::new(4, 1));
+        let password_worker = Arc::new(JobQueue::new(4, 1));
         let etcd_door = Etcd::new(0, Arc::new(etcd), Arc::default(), password_worker.clone());
         let edge_metrics = [etcd_door.metrics()];
         let etcd_counters = edge_metrics[0].clone();
@@ -272,6 +272,14 @@ impl World {
                         self.quorum_reads += 1;
                         self.linearizable_reads.push(reads);
                     }
+                }
+                // There is no leader, so the door has to use the log.
+                EdgeIn::LeaseRequests(requests) => {
+                    let mut reply = Vec::new();
+                    quorate_realms::reply::write_status(&mut reply, quorate_realms::Status::Stale, 0);
+                    requests
+                        .into_iter()
+                        .for_each(|(tag, _)| self.send_to_edge(EdgeOut::LeaseReply { tag, reply: reply.clone() }));
                 }
                 EdgeIn::Defragment => {}
                 EdgeIn::MemberChange { tag, change } => {

@@ -325,11 +325,19 @@ impl Apply {
 
     /// If no batch is left to apply, sends a view to each edge that wants one.
     pub(super) fn open_views(&mut self) {
-        if !self.queue.is_empty() || !self.is_serving() || !self.can_serve_local_reads() {
+        if self.queue.is_empty() {
+            let now = self.now;
+            self.send_views(|subscribed_until| now < subscribed_until);
+        }
+    }
+
+    /// Sends views to the edges, between two commands. `is_wanted` receives the end of an edge's subscription.
+    pub(super) fn send_views(&mut self, is_wanted: impl Fn(Nanos) -> bool) {
+        if !self.is_serving() || !self.can_serve_local_reads() {
             return;
         }
         for (edge_id, (tx, _)) in self.channels.edges.iter_mut().enumerate() {
-            if self.now < self.reads.subscriptions[edge_id]
+            if is_wanted(self.reads.subscriptions[edge_id])
                 && tx.free_slots() > RESERVED_SLOTS
                 && tx.pending_count() < VIEW_BACKLOG_MAX
                 && let Some(view) = self.machine.open_view(edge_id, self.applied)

@@ -134,7 +134,7 @@ impl Harness {
         let mut effects = Effects::new(true);
         let ctx = ApplyContext { index: Index(1), wall_ms: 7, ticks, ..ApplyContext::default() };
         let outcome = Machine::new().apply(&ctx, &Command { envelope, payload: &payload }, true, &mut effects).unwrap();
-        assert_eq!(outcome, ApplyResult::Done);
+        assert_eq!(outcome, quorate_realms::machine::ApplyResult::Done);
         self.commit(ticks, &[(kind::OPEN_SESSION, 0, payload.to_vec())]);
         u64::from_be_bytes(effects.reply[12..20].try_into().unwrap())
     }

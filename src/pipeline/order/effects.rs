@@ -71,6 +71,7 @@ impl Order {
                 Effect::BecameLeader { epoch } => self.on_became_leader(now, epoch),
                 Effect::BecameFollower { leader } => self.on_became_follower(leader),
                 Effect::ReadReady { id, index } => {
+                    self.advance_lease_request(id, None);
                     if let Some(reads) = self.reads.on_confirmed(id) {
                         self.release_reads(index, reads);
                     }

@@ -3,7 +3,7 @@
 
 use quorate_base::Nanos;
 use quorate_realms::core;
-use quorate_realms::machine::OLDEST_LEVEL;
+use quorate_realms::machine::{OLDEST_LEVEL, STORAGE_LEVEL};
 use quorate_state::{Envelope, RealmId};
 
 use super::Order;
@@ -14,10 +14,11 @@ pub struct FeatureLevel {
     /// The level of the applied state. It is below `OLDEST_LEVEL` while the state is loading, and at the beginning of the log.
     pub applied: u16,
     proposed: u16,
+    has_proposed_limits: bool,
 }
 
 impl FeatureLevel {
-    pub const INITIAL: FeatureLevel = FeatureLevel { applied: 1, proposed: 1 };
+    pub const INITIAL: FeatureLevel = FeatureLevel { applied: 1, proposed: 1, has_proposed_limits: false };
 
     pub fn current(&self) -> u16 {
         self.applied.max(OLDEST_LEVEL)
@@ -26,6 +27,7 @@ impl FeatureLevel {
     /// Allows the next level to be proposed again, because an earlier epoch's proposal may have been lost.
     pub fn begin_epoch(&mut self) {
         self.proposed = self.applied;
+        self.has_proposed_limits = false;
     }
 
     /// Returns the command that raises the level, if all members support the next level and it is not yet proposed.
@@ -53,6 +55,16 @@ impl Order {
         if self.replica.leader_epoch().is_some()
             && let Some(command) = self.level.propose_next(|next| self.replica.all_support_level(next))
         {
+            self.queue.push_internal(now, 1, command);
+        }
+        if let Some(limits) = self.limits.work_limits
+            && self.replica.leader_epoch().is_some()
+            && self.level.applied >= STORAGE_LEVEL
+            && !std::mem::replace(&mut self.level.has_proposed_limits, true)
+        {
+            let mut command = Vec::new();
+            Envelope { realm: RealmId::Core as u8, kind: core::SET_LIMITS, ..Envelope::default() }
+                .write(&limits.encode(), &mut command);
             self.queue.push_internal(now, 1, command);
         }
     }

@@ -34,10 +34,10 @@ impl ReadIndexQueue {
         ReadIndexQueue { unsent_groups: VecDeque::new(), requests_in_flight: BTreeMap::new(), next_id }
     }
 
-    /// Returns a fresh id for a forwarded membership change.
+    /// Returns a fresh id for a forwarded membership change or lease request.
     pub fn allocate_id(&mut self) -> u64 {
         self.next_id += 1;
-        self.next_id
+        self.next_id - 1
     }
 
     /// Queues the reads and the keep-alives of one turn as a group.

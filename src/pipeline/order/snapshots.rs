@@ -94,6 +94,7 @@ impl SnapshotTracker {
         // only when a majority has a checkpoint at least as new.
         let scaled_bytes = (LOG_TO_SNAPSHOT_RATIO * last_size).saturating_sub(limits.snapshot_bytes / 4 * 3);
         let threshold = limits.snapshot_bytes.max(scaled_bytes).min(limits.snapshot_bytes_max);
+        let threshold = threshold.min(limits.replay_bytes.max(last_size));
         self.log_bytes - self.log_positions.back().map_or(0, |&(_, bytes)| bytes) > threshold
     }
 

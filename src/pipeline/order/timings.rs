@@ -2,7 +2,7 @@
 
 use quorate_base::{Index, Nanos};
 use quorate_journal::{Batch, BatchHeader};
-use quorate_observe::{LatencyTracker, SharedHistogram, Trace, Traces};
+use quorate_observe::{IoPacer, LatencyTracker, SharedHistogram, Trace, Traces};
 
 /// Times the progress of batches. Each event is recorded in both the histograms and the traces, so that the two agree.
 #[derive(Debug, Default)]
@@ -52,9 +52,9 @@ impl BatchTimings {
         }
     }
 
-    pub fn on_applied(&mut self, now: Nanos, up_to: Index) {
+    pub fn on_applied(&mut self, now: Nanos, up_to: Index, pacer: &IoPacer) {
         self.apply.end(up_to.0, now);
-        self.traces.on_applied(now, up_to);
+        self.traces.on_applied(now, up_to, pacer);
     }
 
     /// Discards the measurements of pending proposals, which may never commit.

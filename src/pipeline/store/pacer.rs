@@ -63,7 +63,8 @@ impl Pacer {
             let bytes = (5 * used * u128::from(self.total_bytes)).checked_div(3 * budget);
             bytes.and_then(|bytes| u64::try_from(bytes).ok()).unwrap_or(u64::MAX)
         };
-        self.budgets(log_used_bytes).map(due_bytes).max().unwrap_or(0)
+        // Whatever the budget, a checkpoint outruns the log. A slower one would lengthen the replay, and enlarge the directory.
+        self.budgets(log_used_bytes).map(due_bytes).fold(2 * self.appended_bytes, u64::max)
     }
 }
 

@@ -172,7 +172,7 @@ impl Catalog {
             errors,
             timers,
             is_running: true,
-            usage: Usage::at_level(ctx.level),
+            usage: Usage::new(ctx),
             ..Execution::default()
         };
     }
@@ -216,6 +216,9 @@ impl Catalog {
                 reply::write_status(&mut effects.reply, Status::Malformed, self.state.index);
                 return Progress::Done;
             };
+            if self.op_awaits_repair(&op) {
+                return Progress::Pending;
+            }
             // Saving the state makes later writes copy their pages, so skip it for a last operation that affects only one key. If
             // that operation is also the first, there is nothing to roll back. Otherwise the state is already saved.
             let is_single_key = matches!(op, Op::Key(verb, ..) if verb != Verb::DeleteTree);
@@ -319,6 +322,10 @@ impl Catalog {
         if self.execution.usage.is_enforced {
             self.state.authorize_stored_name(&authorizer, op)?;
         }
+        // Only a `WRITE` has an offset. Expiries and restores are never rejected.
+        if self.execution.next_op_offset > 0 {
+            self.execution.usage.check_atomic_limit(&self.state, op)?;
+        }
         if op.is_read_only() {
             let Execution { usage, results, errors, .. } = &mut self.execution;
             match *op {
@@ -366,7 +373,7 @@ impl Catalog {
     /// Runs up to `remaining_steps` steps. Returns true if all queued steps have run.
     pub(super) fn run_steps(&mut self, remaining_steps: &mut usize) -> bool {
         while let Some(mut step) = self.execution.steps.pop() {
-            if *remaining_steps == 0 || self.state.should_pause() {
+            if *remaining_steps == 0 || self.state.should_pause() || self.awaits_repair(&step) {
                 self.execution.steps.push(step);
                 return false;
             }

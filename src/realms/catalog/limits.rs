@@ -3,12 +3,14 @@
 
 use super::State;
 use super::execution::OpError;
-use super::ops::OpResult;
+use super::ops::{Op, OpResult, Verb};
 use super::permissions::Authorizer;
 use super::rules::Resource;
+use super::tables::{TableId, key};
+use crate::{ApplyContext, WorkLimits};
 
 /// The maximum number of keys that one `get-tree` may return.
-const TREE_KEYS_MAX: usize = 1_000;
+pub const TREE_KEYS_MAX: usize = 1_000;
 /// The maximum number of keys that the `get-tree` operations of one transaction may visit in total, including keys that the
 /// caller may not read.
 const VISITED_KEYS_MAX: usize = 10_000;
@@ -27,14 +29,15 @@ pub(super) struct Usage {
     /// Whether the cluster's feature level enforces the limits of this module. If not, only `TREE_KEYS_MAX` can fail a
     /// transaction.
     pub is_enforced: bool,
+    pub limits: WorkLimits,
     visits: usize,
     cascade_steps: usize,
     dropped_bytes: usize,
 }
 
 impl Usage {
-    pub fn at_level(level: u16) -> Usage {
-        Usage { is_enforced: level >= crate::level::LIMITS_LEVEL, ..Usage::default() }
+    pub fn new(ctx: &ApplyContext) -> Usage {
+        Usage { is_enforced: ctx.level >= crate::level::LIMITS_LEVEL, limits: ctx.limits, ..Usage::default() }
     }
 
     /// The cost of the command's reads so far, converted to a number of steps. `results` holds the results that have not been
@@ -65,13 +68,35 @@ impl Usage {
     /// `CASCADE_STEPS_MAX`.
     pub fn add_cascade(&mut self, steps: usize) -> Result<(), OpError> {
         self.cascade_steps += steps;
-        if !self.is_enforced || self.cascade_steps <= CASCADE_STEPS_MAX {
+        let steps_max = self.limits.cap(CASCADE_STEPS_MAX as u32) as usize;
+        if !self.is_enforced || self.cascade_steps <= steps_max {
             return Ok(());
         }
         Err(format!(
-            "only the last operation of a transaction may affect more than {CASCADE_STEPS_MAX} records; move this one to the end, or \
+            "only the last operation of a transaction may affect more than {steps_max} records; move this one to the end, or \
              send it alone"
         ))
+    }
+
+    /// Fails if an operation, or the end of the session that it locks a key for, would exceed the `WorkLimits`.
+    pub fn check_atomic_limit(&self, state: &State, op: &Op<'_>) -> Result<(), OpError> {
+        let record_count = || match *op {
+            Op::Key(Verb::DeleteTree, prefix, _) => state.table(TableId::Keys).count_prefix(prefix),
+            Op::Key(Verb::Lock, key, entry) => {
+                let (locks, session) = (state.table(TableId::SessionLocks), entry.session.unwrap_or_default());
+                if locks.contains(&[&session[..], key].concat()) { 0 } else { locks.count_prefix(&session) + 1 }
+            }
+            Op::Node(Verb::Delete | Verb::DeleteCas, node) => {
+                let tables = [TableId::Services, TableId::Checks, TableId::SessionBindings];
+                tables.map(|table| state.table(table).count_prefix(&key(&[node.name, ""]))).iter().sum()
+            }
+            _ => 0,
+        };
+        if !self.limits.is_exceeded_by(record_count) {
+            return Ok(());
+        }
+        let max = self.limits.atomic_records_max;
+        Err(format!("a request or a session may affect at most {max} records (--max-atomic-records); split it"))
     }
 
     /// Appends the entries whose keys start with `prefix` to `results`, except those that the caller may not read.

@@ -1,8 +1,9 @@
 //! Handles keys that are evicted or lost. All other tables of the realm stay in memory.
 
 use quorate_state::Command;
+use quorate_state::loss::awaits_repair;
 
-use super::execution::session_timer_id;
+use super::execution::{Step, session_timer_id};
 use super::fields::FieldReader;
 use super::ops::{self, Op, Verb};
 use super::records::Id;
@@ -55,6 +56,38 @@ impl Catalog {
     /// Whether an unfinished command may return to an earlier version of the tables.
     pub(crate) fn may_roll_back(&self) -> bool {
         self.execution.is_running
+    }
+
+    /// Whether the next key of a step is in a leaf that is being repaired. The leaves of a running command are not prefetched.
+    pub(super) fn awaits_repair(&self, step: &Step) -> bool {
+        let keys = self.state.table(TableId::Keys);
+        keys.evicted_count() > 0
+            && awaits_repair(|| match step {
+                Step::DeleteTree(prefix) => Some(keys.first_from(prefix)?.1),
+                Step::ReleaseLocks { id, .. } => {
+                    keys.get(&self.first_key_with_prefix(TableId::SessionLocks, id)?[id.len()..])
+                }
+                Step::ExpireKeys => keys.get(&dual_index::first(self.state.table(TableId::KeyTtls))?.1),
+                _ => None,
+            })
+    }
+
+    /// Like `awaits_repair`, for the reads of an operation.
+    pub(super) fn op_awaits_repair(&self, op: &Op<'_>) -> bool {
+        let keys = self.state.table(TableId::Keys);
+        keys.evicted_count() > 0
+            && awaits_repair(|| match *op {
+                Op::Key(Verb::DeleteTree, prefix, _) => _ = (keys.first_from(prefix), keys.count_prefix(prefix)),
+                Op::Key(Verb::GetTree, prefix, _) => {
+                    let view = keys.view();
+                    view.scan_prefix(prefix)
+                        .take(super::limits::TREE_KEYS_MAX)
+                        .take_while(|_| !view.should_pause())
+                        .for_each(drop);
+                }
+                Op::Key(_, key, _) => _ = keys.get(key),
+                _ => {}
+            })
     }
 
     /// The timer ids of the sessions that lock a key in this range.

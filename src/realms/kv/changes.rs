@@ -1,4 +1,4 @@
-//! Walks the history of a read view in order, for hashes and exports. The walk yields each key's version at the compaction
+//! Walks the history of a read view in order, for exports. The walk yields each key's version at the compaction
 //! revision, and then every later change.
 
 use std::cmp::Reverse;
@@ -9,7 +9,8 @@ use quorate_state::table::ScanRange;
 
 use super::ops::Record;
 use super::read_view::ReadView;
-use super::store::{Change, KEYS, LATEST, Revision, Store, Version, split_record};
+use super::store::{KEYS, Revision, Store};
+use super::version::{Change, Version, split_record};
 
 /// Yielding a change counts as one record visit, plus one more for each block of this many bytes in its value.
 const BYTES_PER_VISIT: usize = 1 << 10;
@@ -23,14 +24,25 @@ pub struct KeyChange<'a> {
     pub record: Record<'a>,
     /// The version that this change replaced, unless it has been compacted.
     pub previous: Option<Record<'a>>,
-    /// The revision of the key's next change, if there is one. Only `ReadView::walk` sets this field.
-    replaced_at: Option<u64>,
+    /// The revision of the key's next change, if there is one. Only walks set this field.
+    pub(super) replaced_at: Option<u64>,
 }
 
 impl<'a> KeyChange<'a> {
     /// Creates the change that wrote `record` at `revision`. A record with version 0 represents a deletion.
     pub fn new(revision: Revision, record: Record<'a>) -> KeyChange<'a> {
         KeyChange { revision, is_deletion: record.is_deletion(), record, previous: None, replaced_at: None }
+    }
+
+    pub(super) fn deletion(revision: Revision, key: &'a [u8], previous: Option<Version<'a>>) -> KeyChange<'a> {
+        let record = Record { mod_revision: revision.0, ..Record::from_key(key) };
+        KeyChange {
+            revision,
+            is_deletion: true,
+            record,
+            previous: previous.map(|version| version.record(key)),
+            replaced_at: None,
+        }
     }
 
     /// Whether this change produced the version that its key has at `revision`. Valid only for changes that a walk yields.
@@ -80,9 +92,10 @@ enum Phase {
     LinkChanges(u64),
     /// Yields the base versions, starting at this index in `base_versions`.
     EmitBase(usize),
-    /// Yields the changes after the compaction. Holds the number of the next change, and that of the first change in the current
-    /// revision.
-    EmitChanges(u64, u64),
+    /// Yields the changes after the compaction. Holds the number of the next change, and the position of the last one.
+    EmitChanges(u64, Revision),
+    /// Like `EmitChanges`, within a range tombstone. Also holds the next key.
+    EmitDeletions(u64, Revision, Vec<u8>),
 }
 
 impl HistoryCursor {
@@ -130,14 +143,48 @@ impl ReadView {
     }
 }
 
+/// The position of a change in `revision` that follows the change at `last`.
+fn next_position(last: Revision, revision: u64) -> Revision {
+    (revision, if revision == last.0 { last.1 + 1 } else { 0 })
+}
+
 impl Store {
+    /// The revision of the tombstone that covers a record, if there is one.
+    pub(super) fn covered_at(&self, key: &[u8], change: u64) -> Option<u64> {
+        self.tombstones.covering(key, change).map(|tombstone| tombstone.revision)
+    }
+
+    /// The revision at which the version that `change` superseded stopped being current. It is 0 if that was long ago.
+    pub(super) fn superseded_at(&self, change: &Change<'_>) -> u64 {
+        change
+            .deleted_by
+            .map_or(change.revision, |number| self.tombstones.get(number).map_or(0, |tombstone| tombstone.revision))
+    }
+
+    /// Whether the compaction has kept a version that was replaced at this revision.
+    pub(super) fn is_retained(&self, replaced_at: Option<u64>) -> bool {
+        replaced_at.is_none_or(|revision| revision > self.compact_revision)
+    }
+
+    /// A key's record in the table, and the revision at which it was replaced.
+    fn stored_record<'a>(&'a self, key: &'a [u8]) -> Option<(Record<'a>, Option<u64>)> {
+        let (change, version) = split_record(self.tables[KEYS].get(key)?);
+        Some((version.record(key), self.covered_at(key, change)))
+    }
+
+    /// Like `stored_record`, for the record in a history entry.
+    fn superseded_record(&self, number: u64) -> Option<(Record<'_>, Option<u64>)> {
+        let change = self.change(number)?;
+        Some((change.superseded()?.record(change.key), Some(self.superseded_at(&change))))
+    }
+
     /// Reads what the walk's next step needs from the disk, and may lower `visits` to match. Returns false while some of that data
     /// is being repaired.
     fn load_next_step(&self, cursor: &mut HistoryCursor, visits: &mut usize) -> bool {
         let (keys, history) = (&self.tables[KEYS], &self.history);
         match cursor.phase {
             Phase::Begin => true,
-            Phase::ScanKeys(ref from) => {
+            Phase::ScanKeys(ref from) | Phase::EmitDeletions(.., ref from) => {
                 let range = ScanRange { from, end: None, reverse: false };
                 *visits = keys.record_limit(range, *visits).unwrap_or(usize::MAX).min(*visits);
                 keys.cache_range(range, *visits)
@@ -160,9 +207,7 @@ impl Store {
                     Some(&distance @ 1..) => history.cache_entry(position + u64::from(distance)),
                     _ => keys.cache_key(change.key),
                 };
-                history.cache_entry(position.saturating_sub(1))
-                    && history.cache_entry(position)
-                    && self.change(position).is_none_or(load_written_version)
+                history.cache_entry(position) && self.change(position).is_none_or(load_written_version)
             }
         }
     }
@@ -190,7 +235,10 @@ impl Store {
                         }
                         *visits -= 1;
                         let (change, version) = split_record(record);
-                        if version.is_live() && version.mod_revision() <= self.compact_revision {
+                        if version.is_live()
+                            && version.mod_revision() <= self.compact_revision
+                            && self.is_retained(self.covered_at(&key, change))
+                        {
                             let location = Location::Table { offset: cursor.keys.len(), key_len: key.len() as u16 };
                             cursor.add_base_version(version, change, location);
                             cursor.keys.extend_from_slice(&key);
@@ -207,7 +255,8 @@ impl Store {
                         {
                             cursor.next_change_distances[predecessor as usize] =
                                 (entry.number - cursor.first_change - predecessor) as u32;
-                        } else if let Some((version, change)) = Change::parse(entry).previous().zip(entry.previous)
+                        } else if let Some((version, change)) = Change::parse(entry).superseded().zip(entry.previous)
+                            && self.is_retained(Some(self.superseded_at(&Change::parse(entry))))
                             && !cursor.skips_base
                         {
                             cursor.add_base_version(version, change, Location::History(entry.number));
@@ -222,61 +271,58 @@ impl Store {
                     cursor.sort_next_version();
                     let Some(&(revision, location)) = cursor.base_versions.get(position) else {
                         cursor.unsorted_versions.shrink_to_fit();
-                        cursor.phase = Phase::EmitChanges(cursor.first_change, cursor.first_change);
+                        cursor.phase = Phase::EmitChanges(cursor.first_change, (0, 0));
                         continue;
                     };
                     cursor.phase = Phase::EmitBase(position + 1);
                     *visits -= 1;
                     let base_record = match location {
                         Location::Table { offset, key_len } => {
-                            let key = &cursor.keys[offset..offset + usize::from(key_len)];
-                            self.get_at(key, LATEST).map(|version| (version.record(key), None))
+                            self.stored_record(&cursor.keys[offset..][..key_len.into()])
                         }
-                        Location::History(number) => {
-                            let next_change = self.change(number);
-                            next_change.and_then(|next_change| {
-                                Some((next_change.previous()?.record(next_change.key), Some(next_change.revision)))
-                            })
-                        }
+                        Location::History(number) => self.superseded_record(number),
                     };
                     if let Some((record, replaced_at)) = base_record {
                         *visits = visits.saturating_sub(record.value.len() / BYTES_PER_VISIT);
                         visitor(&KeyChange { replaced_at, ..KeyChange::new(revision, record) });
                     }
                 }
-                Phase::EmitChanges(position, first_change) => {
+                Phase::EmitDeletions(position, mut last, from) => {
+                    let tombstone = self.tombstones.get(position).expect("the previous phase has found it");
+                    let next_key = self.scan_deleted(tombstone, &from, visits, |key, version| {
+                        last = next_position(last, tombstone.revision);
+                        visitor(&KeyChange::deletion(last, key, Some(version)));
+                        true
+                    });
+                    cursor.phase = next_key.map_or(Phase::EmitChanges(position + 1, last), |key| {
+                        Phase::EmitDeletions(position, last, key)
+                    });
+                }
+                Phase::EmitChanges(position, last) => {
                     let Some(change) = self.change(position) else { return true };
                     if change.revision > self.revision {
                         return true; // The change belongs to an unfinished command.
                     }
-                    // The sub-revision is the distance from the first change of the same revision.
-                    let prior_change = position.checked_sub(1).and_then(|number| self.change(number));
-                    let is_same_revision =
-                        prior_change.is_some_and(|prior_change| prior_change.revision == change.revision);
-                    let first_change =
-                        if is_same_revision && position > cursor.first_change { first_change } else { position };
-                    cursor.phase = Phase::EmitChanges(position + 1, first_change);
                     *visits -= 1;
-                    let revision = (change.revision, (position - first_change) as u32);
-                    let key = change.key;
-                    let previous = change.previous().map(|version| version.record(key));
-                    if change.is_deletion {
-                        let record = Record { mod_revision: revision.0, ..Record::from_key(key) };
-                        visitor(&KeyChange { revision, is_deletion: true, record, previous, replaced_at: None });
+                    if change.is_tombstone {
+                        cursor.phase = match self.tombstones.get(position) {
+                            Some(tombstone) => Phase::EmitDeletions(position, last, tombstone.start.to_vec()),
+                            None => Phase::EmitChanges(position + 1, last),
+                        };
                         continue;
                     }
-                    let (new_version, replaced_at) =
-                        match cursor.next_change_distances[(position - cursor.first_change) as usize] {
-                            0 => (self.tables[KEYS].get(key).map(|record| split_record(record).1), None),
-                            distance => {
-                                let next_change = self.change(position + u64::from(distance));
-                                (
-                                    next_change.and_then(|next_change| next_change.previous()),
-                                    next_change.map(|next_change| next_change.revision),
-                                )
-                            }
-                        };
-                    if let Some(record) = new_version.map(|version| version.record(key)) {
+                    let (revision, key) = (next_position(last, change.revision), change.key);
+                    cursor.phase = Phase::EmitChanges(position + 1, revision);
+                    if change.is_deletion {
+                        visitor(&KeyChange::deletion(revision, key, change.previous()));
+                        continue;
+                    }
+                    let written_record = match cursor.next_change_distances[(position - cursor.first_change) as usize] {
+                        0 => self.stored_record(key),
+                        distance => self.superseded_record(position + u64::from(distance)),
+                    };
+                    if let Some((record, replaced_at)) = written_record {
+                        let previous = change.previous().map(|version| version.record(key));
                         *visits = visits.saturating_sub(record.value.len() / BYTES_PER_VISIT);
                         visitor(&KeyChange { revision, is_deletion: false, record, previous, replaced_at });
                     }

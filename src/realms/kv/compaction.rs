@@ -2,8 +2,10 @@
 
 use quorate_base::Nanos;
 
-use super::Kv;
 use super::maintenance::{Retention, alarm};
+use super::store::{KEYS, Store};
+use super::version::{Change, entry_revision, split_record};
+use super::{FREES_PER_STEP, Kv, VISITS_PER_TURN};
 use crate::Effects;
 use crate::level::STORAGE_LEVEL;
 use crate::reply::Status;
@@ -18,6 +20,59 @@ const LARGE_REVISION_BYTES: u64 = 32 << 20;
 /// The time that watchers get to read a large last revision after its compaction.
 const LARGE_REVISION_RETENTION: Nanos = Nanos(10_000_000_000);
 
+/// The changes that the current command has yet to free.
+pub(super) struct Freeing {
+    remaining: u64,
+    /// What one deletion subtracts from `remaining`.
+    weight: u64,
+    below_revision: u64,
+}
+
+impl Store {
+    /// Frees the oldest changes, and returns whether none is left below the revision. Returns `None` if it must continue in the next
+    /// turn, because it has read much from the disk, or waits for a repair.
+    ///
+    /// A block of the history that is known to hold no deletions is freed without being read. Its changes must still count, or
+    /// replicas would diverge, because a replica that has loaded the history from a snapshot has to read that block.
+    fn free_history(&mut self, Freeing { remaining, weight, below_revision }: &mut Freeing) -> Option<bool> {
+        let (mut is_done, is_paged) = (false, self.is_paged());
+        while *remaining > 0 && !is_done {
+            let number = self.first_unfreed_change;
+            if let Some((count, bytes)) =
+                self.history.skip_entries(number, *remaining, |body| entry_revision(body) < *below_revision)
+            {
+                *remaining -= count;
+                self.first_unfreed_change += count;
+                self.change_bytes -= bytes;
+                continue;
+            }
+            if is_paged && (self.should_pause() || !self.history.cache_entry(number)) {
+                return None;
+            }
+            let Some(entry) = self.history.entry(number) else { break };
+            let change = Change::parse(entry);
+            is_done = change.revision >= *below_revision;
+            if !is_done {
+                let is_deleted = change.is_deletion && self.deleted_keys.contains(change.key);
+                if is_deleted && is_paged && !self.tables[KEYS].cache_key(change.key) {
+                    return None;
+                }
+                if is_deleted
+                    && self.tables[KEYS].get(change.key).is_some_and(|record| split_record(record).0 == number)
+                {
+                    self.tables[KEYS].remove(change.key);
+                    self.deleted_keys.remove(change.key);
+                }
+                *remaining = remaining.saturating_sub(if change.is_deletion { *weight } else { 1 });
+                self.first_unfreed_change += 1;
+                self.change_bytes -= entry.bytes as u64;
+            }
+        }
+        self.history.truncate_front(self.first_unfreed_change);
+        Some(is_done || self.first_unfreed_change == self.history.end())
+    }
+}
+
 impl Kv {
     pub(super) fn compact(&mut self, revision: u64) -> Result<(), Status> {
         if revision <= self.store.compact_revision {
@@ -31,16 +86,42 @@ impl Kv {
         Ok(())
     }
 
-    /// Frees some compacted history (see `Store::free_history`). Returns the number of freed changes.
-    pub(super) fn free_history(&mut self, deletions: usize, weight: u64) -> usize {
-        if !self.is_freeing_history {
-            return 0;
+    /// Executes a `COMPACT_STEP` without an argument. Returns the number of visited records.
+    pub(super) fn compact_step(&mut self) -> usize {
+        self.leader.pending_compact_steps = self.leader.pending_compact_steps.saturating_sub(1);
+        if self.store.needs_cleanup() {
+            self.store.clean_up(self.cleanup_records());
+            return VISITS_PER_TURN;
         }
-        let (below_revision, freed_before) = (self.freeable_revision(), self.store.first_unfreed_change);
-        self.is_freeing_history = !self.store.free_history(deletions, weight, below_revision);
-        let freed_count = self.store.first_unfreed_change - freed_before;
-        self.store.activity.freed_versions += freed_count;
-        freed_count as usize
+        // At level 1, freeing millions of small writes is so slow that the history exceeds its maximum size.
+        let freed_before = self.store.first_unfreed_change;
+        self.free_history(FREES_PER_STEP, if self.level > 1 { 32 } else { 1 });
+        // A large step mostly frees changes that need no key lookup.
+        ((self.store.first_unfreed_change - freed_before) as usize).min(VISITS_PER_TURN)
+    }
+
+    /// The number of covered records that one step removes.
+    pub(super) fn cleanup_records(&self) -> usize {
+        self.limits.tombstone_threshold().clamp(1, 2 * FREES_PER_STEP as u64) as usize
+    }
+
+    /// Frees compacted history at the end of a command, at most `deletions` deletions. Other changes need no key lookup, so `weight`
+    /// of them count as one deletion.
+    #[inline]
+    pub(super) fn free_history(&mut self, deletions: usize, weight: u64) {
+        if self.is_freeing_history {
+            let below_revision = self.freeable_revision();
+            self.continue_freeing(Freeing { remaining: deletions as u64 * weight, weight, below_revision });
+        }
+    }
+
+    pub(super) fn continue_freeing(&mut self, mut freeing: Freeing) {
+        let freed_before = self.store.first_unfreed_change;
+        match self.store.free_history(&mut freeing) {
+            Some(is_done) => self.is_freeing_history = !is_done || self.store.needs_cleanup(),
+            None => self.paused_freeing = Some(freeing),
+        }
+        self.store.activity.freed_versions += self.store.first_unfreed_change - freed_before;
     }
 
     /// Leader only: sets the disk space that is available for the history. When space is short, the leader compacts earlier.
@@ -65,14 +146,21 @@ impl Kv {
         let allowed_bytes = self
             .history_bytes_max
             .min((self.leader.history_space_bytes / 4 * 3).max(HISTORY_BYTES_MIN))
-            .min(self.store.live_bytes.max(SMALL_STATE_HISTORY_BYTES))
+            .min((self.store.live_bytes - self.store.covered_bytes()).max(SMALL_STATE_HISTORY_BYTES))
             .min(self.leader.auto_compact_limit?);
-        if self.is_freeing_history || self.store.history_bytes() < allowed_bytes / 4 * 3 {
+        if self.is_freeing_history || self.freeable_bytes() < allowed_bytes / 4 * 3 {
             return None;
         }
         let retained_revisions = self.store.revision - self.store.compact_revision;
-        let divisor = 2 * (self.store.history_bytes() / allowed_bytes.max(1)).max(1);
+        let divisor = 2 * (self.freeable_bytes() / allowed_bytes.max(1)).max(1);
         Some(self.store.revision - retained_revisions / divisor)
+    }
+
+    /// The bytes that a compaction may free. The estimate for tombstones can be far too low, so it is ignored when space is short.
+    fn freeable_bytes(&self) -> u64 {
+        let is_unknown =
+            !self.store.tombstones.is_empty() && self.leader.history_space_bytes < self.store.live_bytes / 8;
+        self.store.history_bytes() + if is_unknown { self.store.live_bytes } else { self.store.covered_bytes() }
     }
 
     /// Whether the history holds only the changes of the current revision. No compaction can free them.
@@ -89,7 +177,7 @@ impl Kv {
         let bytes_max = (self.leader.history_space_bytes.min(quota) / 4).min(LARGE_REVISION_BYTES);
         match self.leader.large_revision {
             _ if !self.is_fully_compacted() || self.is_freeing_history => Nanos::MAX,
-            _ if self.store.history_bytes() <= bytes_max => Nanos::MAX,
+            _ if self.freeable_bytes() <= bytes_max => Nanos::MAX,
             Some((revision, deadline)) if revision == self.store.revision => deadline,
             _ => Nanos(0),
         }

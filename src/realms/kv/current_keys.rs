@@ -8,7 +8,7 @@ use quorate_protocol::fast_path;
 use super::auth::Auth;
 use super::ops::{self, ArchivedQuery, ArchivedRange, FoundRef, Query};
 use super::read::RangeBuilder;
-use super::store::{KEYS, Store, Version, split_record};
+use super::store::{KEYS, Store};
 use super::{Kv, QUERY_BASE_VISITS, VISITS_PER_TURN, prefetch_keys};
 use crate::QueryBudget;
 
@@ -48,7 +48,7 @@ impl CurrentKeys {
     pub fn get<'a>(&'a self, user: u32, query: &'a [u8]) -> Option<(FoundRef<'a>, &'a SharedBytes)> {
         let key = &self.permitted_range(user, query).filter(|range| range.is_get())?.key;
         let (record, page) = self.store.tables[KEYS].get_resident(key)?;
-        let version = record.map(|record| split_record(record).1).filter(Version::is_live);
+        let version = record.and_then(|record| self.store.current_version(key, record));
         Some((FoundRef::single(self.store.revision, version.map(|version| version.record(key))), page))
     }
 

@@ -24,8 +24,8 @@ pub(super) struct Execution {
     pub has_omitted_events: bool,
     /// How much detail this revision's events contain. It is fixed when the revision changes its first key.
     pub watch_detail: Option<WatchDetail>,
-    /// The revision before the command.
-    pub start_revision: u64,
+    /// The cost of the command's deletions so far, in the unit of `WorkLimits`.
+    pub atomic_records: u64,
     /// The number of records that the command's reads have scanned so far.
     pub scanned_records: u64,
     /// The number of bytes that the command's reads have copied and then discarded after sorting.
@@ -39,7 +39,7 @@ impl Execution {
     }
 
     /// Prepares the execution of the operation at `op_index`, and keeps the buffers.
-    pub fn reset(&mut self, op_index: usize, start_revision: u64) {
+    pub fn reset(&mut self, op_index: usize) {
         self.op_index = op_index;
         self.lease_checks.clear();
         self.plan.clear();
@@ -50,9 +50,9 @@ impl Execution {
         self.group_offset = None;
         self.has_omitted_events = false;
         self.watch_detail = None;
-        self.start_revision = start_revision;
-        // The limits on reads apply to the whole command.
+        // The limits apply to the whole command.
         if op_index == 0 {
+            self.atomic_records = 0;
             self.scanned_records = 0;
             self.dropped_bytes = 0;
         }
@@ -78,6 +78,8 @@ pub(super) struct ScanState {
     /// The offset of the step's reply in the output.
     pub reply_offset: usize,
     pub deleted_count: u64,
+    /// Whether the step is a deletion that ends with a range tombstone.
+    pub has_tombstone: bool,
     pub is_truncated: bool,
     pub builder: Option<RangeBuilder>,
     /// The key at which the scan resumes in the next turn.

@@ -9,7 +9,7 @@ use super::changes::KeyChange;
 use super::lease::{LeaseRecord, ttl_nanos};
 use super::move_state::Verification;
 use super::ops::{KEY_MAX, PutRef, Record, reply_flag};
-use super::store::{KEYS, LEASE_KEYS, LEASES, Store, split_record};
+use super::store::{KEYS, LEASE_KEYS, LEASES};
 use super::{DELETES_PER_TURN, Kv, WatchDetail};
 use crate::reply::Status;
 use crate::{ApplyContext, Effects};
@@ -59,6 +59,11 @@ impl Kv {
             return reply_flag::MORE;
         }
         let store = &mut self.store;
+        store.clear_tombstones();
+        if store.needs_cleanup() {
+            store.clean_up(DELETES_PER_TURN);
+            return reply_flag::MORE;
+        }
         store.first_unfreed_change = std::mem::take::<History>(&mut store.history).end();
         store.history.start_at(store.first_unfreed_change);
         store.revision = 1;
@@ -124,7 +129,7 @@ impl Kv {
             let ((revision, sub_revision), record) = (change.revision, change.record);
             if sub_revision == 0 {
                 self.commit(&mut execution, effects);
-                execution.reset(0, self.store.revision);
+                execution.reset(0);
             }
             let is_consistent = if change.is_deletion {
                 self.delete_key(record.key, false, &mut execution, effects);
@@ -169,17 +174,5 @@ impl Kv {
     pub(super) fn add_lease(&mut self, lease: u64, ttl_s: u64, now: Nanos) {
         LeaseRecord { ttl_s, renewed_at: Nanos(0) }.put(lease, &mut self.store.tables[LEASES]);
         self.timers.set(lease, ttl_nanos(ttl_s), now);
-    }
-}
-
-impl Store {
-    /// Removes a key's record without adding a history entry.
-    fn purge(&mut self, key: &[u8]) {
-        if let Some(record) = self.tables[KEYS].get(key).filter(|record| split_record(record).1.is_live()) {
-            self.live_keys -= 1;
-            self.live_bytes -= (key.len() + record.len()) as u64;
-        }
-        self.tables[KEYS].remove(key);
-        self.deleted_keys.remove(key);
     }
 }

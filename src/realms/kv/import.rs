@@ -8,7 +8,7 @@ use super::changes::KeyChange;
 use super::ops::KEY_MAX;
 use crate::Status;
 
-/// The number of deletions that `finish` frees from the history with each call of `Store::free_history`.
+/// The number of deletions that `finish` frees from the history with each call of `Kv::free_history`.
 const FREES_PER_STEP: usize = 10_000;
 
 #[derive(Default)]
@@ -41,7 +41,10 @@ impl KvImporter {
         let kv = &mut self.kv;
         kv.store.revision = kv.store.revision.max(revision).max(compact_revision);
         kv.store.compact_revision = compact_revision;
-        while !kv.store.free_history(FREES_PER_STEP, 1, compact_revision) {}
+        kv.is_freeing_history = true;
+        while kv.is_freeing_history {
+            kv.free_history(FREES_PER_STEP, 1);
+        }
         kv.store_auth();
         self.kv
     }

@@ -8,7 +8,7 @@ use quorate_state::Table;
 use super::maintenance::alarm;
 use super::move_state::ForwardedRequest;
 use super::ops::{self, TTL_S_MAX, TTL_S_MIN};
-use super::store::{LEASE_KEYS, LEASES};
+use super::store::{LEASE_KEYS, LEASES, Store};
 use super::{Kv, VISITS_PER_TURN, visits_to_work};
 use crate::reply::{self, Status};
 use crate::{Effects, Progress};
@@ -42,6 +42,14 @@ impl LeaseRecord {
         let words = [self.ttl_s, self.renewed_at.0].map(u64::to_le_bytes);
         let words = if self.renewed_at.0 > 0 { &words[..] } else { &words[..1] };
         table.put(&lease.to_be_bytes(), words.as_flattened());
+    }
+}
+
+impl Store {
+    pub fn detach(&mut self, key: &[u8], lease: u64) {
+        if lease != 0 {
+            self.tables[LEASE_KEYS].remove(&attachment_key(lease, key));
+        }
     }
 }
 
@@ -187,9 +195,7 @@ impl Kv {
         if old_lease == lease {
             return;
         }
-        if old_lease != 0 {
-            self.store.tables[LEASE_KEYS].remove(&attachment_key(old_lease, key));
-        }
+        self.store.detach(key, old_lease);
         if lease != 0 {
             self.store.tables[LEASE_KEYS].put(super::store::table_key(&attachment_key(lease, key)), &[]);
         }

@@ -7,6 +7,7 @@ use quorate_state::Table;
 use super::Kv;
 use super::ops::{ArchivedRange, ArchivedSort, flag};
 use super::store::{KEYS, Store};
+use super::tombstones::scan_range;
 
 /// No more records are added to a command's reply once it has reached this size.
 pub(super) const REPLY_BYTES_MAX: usize = 4 << 20;
@@ -16,8 +17,7 @@ pub(super) const SCANNED_RECORDS_MAX: u64 = 100_000;
 
 /// Counts the records in `key..end`. An `end` of `[0]` means that the range has no upper bound. `end` must not be empty.
 pub(super) fn count_records(table: &Table, (key, end): (&[u8], &[u8])) -> u64 {
-    let end_rank = if end == [0] { table.len() } else { table.rank(end) };
-    end_rank.saturating_sub(table.rank(key))
+    table.count_range(key, (end != [0]).then_some(end))
 }
 
 impl Store {
@@ -46,7 +46,13 @@ impl Kv {
     /// because it can truncate a reply, and the stored replies of exactly-once sessions must be equal on all members.
     pub(super) fn scan_cost(&self, range: &ArchivedRange) -> u64 {
         let bounds = (&range.key[..], &range.end[..]);
-        let record_count = count_records(&self.store.tables[KEYS], bounds);
+        let record_count = match range.revision == 0 && !self.store.tombstones.is_empty() {
+            true => {
+                let count = self.store.count_keys(scan_range(bounds));
+                count.live + count.deleted
+            }
+            false => count_records(&self.store.tables[KEYS], bounds),
+        };
         let limit = range.limit.to_native();
         let stops_early =
             limit > 0 && range.sort == ArchivedSort::Key || range.flags.to_native() & flag::COUNT_ONLY != 0;
@@ -54,10 +60,5 @@ impl Kv {
             true => record_count.min(u64::from(limit) + count_records(&self.store.deleted_keys, bounds)),
             false => record_count,
         }
-    }
-
-    /// Whether a range holds only deleted keys. The range's end must not be empty.
-    pub(super) fn is_all_deleted(&self, bounds: (&[u8], &[u8])) -> bool {
-        count_records(&self.store.tables[KEYS], bounds) == count_records(&self.store.deleted_keys, bounds)
     }
 }

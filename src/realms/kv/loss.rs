@@ -2,11 +2,13 @@
 
 use std::ops::Bound;
 
+use quorate_state::table::ScanRange;
 use quorate_state::{Command, Table};
 
 use super::Kv;
 use super::ops::{self, ArchivedOp, ArchivedStep, GuardedPut, Write};
-use super::store::{KEYS, LEASE_KEYS, split_record, table_key};
+use super::store::{KEYS, LEASE_KEYS, table_key};
+use super::version::split_record;
 use crate::loss::{KeyRange, Loss, LostRange, REVISION_JUMP};
 
 pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
@@ -39,7 +41,7 @@ pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
         ops::WRITE => Write::open(command.payload).is_some_and(|write| write.ops.iter().any(blocks_op)),
         ops::PUT => ops::PlainPut::parse_key(command.payload).is_some_and(has_key),
         ops::UPDATE => GuardedPut::parse(command.payload).is_some_and(|update| has_key(update.put.key)),
-        ops::COMPACT_STEP => is_history,
+        ops::COMPACT_STEP => loss.blocks_cleanup,
         ops::EXPIRE => command.payload.first_chunk().is_some_and(|id| loss.owners.contains(&u64::from_le_bytes(*id))),
         _ => false,
     }
@@ -48,6 +50,11 @@ pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
 impl Kv {
     pub(crate) fn has_tombstone_in(&self, keys: &KeyRange) -> bool {
         self.store.deleted_keys.first_from(&keys.start).is_some_and(|(key, _)| keys.contains(&key.to_vec()))
+            || self
+                .store
+                .tombstones
+                .iter()
+                .any(|tombstone| keys.overlaps(&tombstone.start, tombstone.range().end.unwrap_or_default()))
     }
 
     /// The keys in a range that are attached to a lease, each with its lease.
@@ -65,13 +72,22 @@ impl Kv {
             self.attach(&key, lease, 0);
         }
         let store = &mut self.store;
-        store.live_bytes = 0;
-        store.deleted_keys = Table::new();
-        store.tables[KEYS].for_each_record(|key, record| match split_record(record).1.is_live() {
-            true => store.live_bytes += (key.len() + record.len()) as u64,
-            false => _ = store.deleted_keys.put(table_key(key), &[]),
+        for LostRange { keys, .. } in dropped_ranges {
+            let (tombstones, end) = (store.tombstones.clone(), (!keys.end.is_empty()).then_some(&keys.end[..]));
+            for (range, tombstone) in tombstones.split(ScanRange { from: &keys.start, end, reverse: false }) {
+                let keys =
+                    Vec::from_iter(tombstone.into_iter().flat_map(|tombstone| store.indexed_keys(tombstone, range)));
+                keys.iter().for_each(|key| store.index_key(key, false));
+            }
+        }
+        (store.live_keys, store.live_bytes, store.deleted_keys) = (0, 0, Table::new());
+        store.tables[KEYS].for_each_record(|key, record| match split_record(record) {
+            (change, version) if version.is_live() => {
+                store.live_keys += u64::from(store.tombstones.covering(key, change).is_none());
+                store.live_bytes += (key.len() + record.len()) as u64;
+            }
+            _ => _ = store.deleted_keys.put(table_key(key), &[]),
         });
-        store.live_keys = store.tables[KEYS].len() - store.deleted_keys.len();
     }
 
     /// Compacts the whole history, which has no events for the dropped keys. During a move, the revisions must remain etcd's.
@@ -88,7 +104,7 @@ impl Kv {
         self.store.first_unfreed_change = self.store.history.end();
         self.store.change_bytes = 0;
         self.store.compact_revision = self.store.revision;
-        self.is_freeing_history = false;
+        self.is_freeing_history = self.store.needs_cleanup();
         let keys = &mut self.store.tables[KEYS];
         std::mem::take(&mut self.store.deleted_keys).for_each_record(|key, _| {
             keys.remove(key);

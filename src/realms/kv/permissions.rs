@@ -258,7 +258,11 @@ impl Kv {
             match range_end_for(ranges, key) {
                 Some(None) => return Ok(Progress::Done),
                 Some(Some(end)) if key < &end[..] => from.clone_from(end),
-                _ => return Err(Status::Denied),
+                _ if !self.store.is_covered(key) => return Err(Status::Denied),
+                _ => match self.store.skip_covered(key) {
+                    Some(next_key) => *from = next_key,
+                    None => return Ok(Progress::Done),
+                },
             }
         }
         Ok(Progress::Pending)

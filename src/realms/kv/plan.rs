@@ -10,7 +10,8 @@ use super::execution::PlanItem;
 use super::ops::{
     ArchivedCompare, ArchivedCompareOp, ArchivedOp, ArchivedStep, ArchivedTarget, ArchivedTxn, TXN_STEPS_MAX, flag,
 };
-use super::store::{KEYS, LATEST, Version};
+use super::store::{KEYS, LATEST};
+use super::version::Version;
 use super::{Kv, VISITS_PER_TURN};
 use crate::Progress;
 use crate::reply::Status;

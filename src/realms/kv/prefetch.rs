@@ -15,6 +15,7 @@ use super::ops::{
 };
 use super::permissions::LeaseChecks;
 use super::store::{KEYS, LEASE_KEYS};
+use super::tombstones::scan_range;
 use super::{DELETES_PER_TURN, Kv, VISITS_PER_TURN, follow, remaining_range};
 
 /// The maximum number of records prefetched for the ranges of one turn. The limit covers a transaction's compares and its steps.
@@ -55,14 +56,30 @@ impl<'a> Prefetcher<'a> {
         granted_records
     }
 
+    /// Requests the leaves for a scan of the newest state.
     fn add_range(&mut self, (from, end): (&[u8], &[u8]), reverse: bool, record_count: usize) {
         if end.is_empty() {
             return self.add_key(from);
         }
-        let range = ScanRange { from, end: Some(end).filter(|end| *end != [0]), reverse };
+        let store = &self.kv.store;
+        for (range, tombstone) in store.tombstones.split(ScanRange { reverse, ..scan_range((from, end)) }) {
+            match tombstone {
+                Some(tombstone) => {
+                    let granted_records = self.reserve_records(record_count + 1);
+                    let keys = Vec::from_iter(store.indexed_keys(tombstone, range).take(granted_records));
+                    keys.iter().for_each(|key| self.add_key(key));
+                    self.remaining_records += granted_records - keys.len();
+                }
+                None => self.add_records(range, record_count),
+            }
+        }
+    }
+
+    /// Like `add_range`, but includes the records that tombstones cover.
+    fn add_records(&mut self, range: ScanRange<'_>, record_count: usize) {
+        range.end.into_iter().chain([range.from]).for_each(|key| self.add_key(key)); // Counting reads the leaves at both ends.
         let granted_records = self.reserve_records(record_count);
         self.remaining_records += granted_records.saturating_sub(self.leaves.add_range(range, granted_records));
-        range.end.into_iter().chain([from]).for_each(|key| self.add_key(key)); // Counting reads the leaves at both ends.
     }
 
     /// Requests the leaves for a range read. `next_key` is the key at which the read resumes, if an earlier turn began it.
@@ -77,7 +94,12 @@ impl<'a> Prefetcher<'a> {
         let deleted_count = count_records(&self.kv.store.deleted_keys, (&range.key, &range.end)) as usize;
         let is_limited = limit > 0 && is_sorted_by_key && !range.has_filters() && range.revision == 0;
         let record_count = if is_limited { VISITS_PER_TURN.min(limit + 1 + deleted_count) } else { VISITS_PER_TURN };
-        self.add_range(remaining_range(&range.key, &range.end, reverse, next_key), reverse, record_count);
+        let (bounds, revision) =
+            (remaining_range(&range.key, &range.end, reverse, next_key), range.revision.to_native());
+        match revision == 0 || revision >= self.kv.store.revision {
+            true => self.add_range(bounds, reverse, record_count),
+            false => self.add_records(ScanRange { reverse, ..scan_range(bounds) }, record_count),
+        }
     }
 
     fn add_step(&mut self, step: &ArchivedStep, next_key: Option<&[u8]>) {
@@ -98,7 +120,10 @@ impl<'a> Prefetcher<'a> {
         for (key, _) in
             entries.take_while(|(key, _)| key.starts_with(&lease_prefix)).take(self.reserve_records(max_keys))
         {
-            self.add_key(&key.to_vec()[lease_prefix.len()..]);
+            let key = &key.to_vec()[lease_prefix.len()..];
+            if !kv.store.is_covered(key) {
+                self.add_key(key);
+            }
         }
     }
 
@@ -110,7 +135,7 @@ impl<'a> Prefetcher<'a> {
         } else if kv.is_freeing_history {
             let (history, first) = (&kv.store.history, kv.store.first_unfreed_change);
             // Read at most one evicted block, and none that is known to hold no deletion.
-            let has_deletions = || history.skip_entries(first, 1, |_| true).is_none();
+            let has_deletions = || history.skip_entries(first, 1, |_| true).is_none() && history.cache_entry(first);
             let limit = history.evicted_run_len(first).map_or(usize::MAX, |len| if has_deletions() { len } else { 0 });
             let next_changes = kv.store.changes(first).take(self.reserve_records(change_count.min(limit)));
             next_changes
@@ -201,14 +226,17 @@ impl Kv {
                     prefetcher.add_lease_keys(u64::from_le_bytes(*lease), &[], DELETES_PER_TURN);
                 }
             }
-            ops::COMPACT_STEP => prefetcher.add_compacted_keys(2 * VISITS_PER_TURN),
+            ops::COMPACT_STEP => match self.store.compacted_tombstone() {
+                Some(tombstone) => prefetcher.add_records(tombstone.range(), self.cleanup_records()),
+                None => prefetcher.add_compacted_keys(2 * VISITS_PER_TURN),
+            },
             MOVE => {
                 match MoveOp::decode(payload).map(|(_, op)| op) {
                     Some(MoveOp::Load { changes } | MoveOp::Follow { changes, .. }) => {
                         let changes = follow::parse_changes(&changes).unwrap_or_default();
                         changes.iter().for_each(|change| prefetcher.add_key(change.record.key));
                     }
-                    Some(MoveOp::Clear) => prefetcher.add_range((&[0], &[0]), false, DELETES_PER_TURN),
+                    Some(MoveOp::Clear) => prefetcher.add_records(scan_range((&[0], &[0])), DELETES_PER_TURN),
                     _ => {}
                 }
                 return false;
@@ -235,8 +263,14 @@ impl Kv {
             Some(ArchivedQuery::HistoryQuery(history))
                 if history.revision > 0 && self.store.has_resident_changes(history.revision.to_native()) =>
             {
-                let first_change = self.store.first_change_at(history.revision.to_native())
-                    + u64::from(history.sub_revision.to_native());
+                let (first_change, position) =
+                    self.store.find_event(history.revision.to_native(), history.sub_revision.to_native());
+                if let Some(tombstone) = self.store.tombstones.get(first_change)
+                    && let Some((_, from)) = tombstone.resume_point(history, position)
+                {
+                    prefetcher.add_records(ScanRange { from: &from, ..tombstone.range() }, VISITS_PER_TURN);
+                    return false;
+                }
                 let keys = self.store.changes(first_change).take(VISITS_PER_TURN).map(|(_, change)| change.key);
                 keys.filter(|key| ops::in_range(key, &history.key, &history.end))
                     .for_each(|key| prefetcher.add_key(key));

@@ -2,13 +2,11 @@
 
 use std::ops::Bound;
 
+use super::Kv;
 use super::maintenance::{Maintenance, write_alarms};
-use super::ops::{
-    ArchivedHistoryQuery, ArchivedQuery, ArchivedRange, ArchivedSort, PREV_KV, Query, Record, flag, in_range,
-    reply_flag,
-};
-use super::store::{LEASE_KEYS, LEASES, ResumeKey, Store, Version, write_deletion};
-use super::{Kv, WatchDetail};
+use super::ops::{ArchivedQuery, ArchivedRange, ArchivedSort, Query, Record, flag, reply_flag};
+use super::store::{LEASE_KEYS, LEASES, ResumeKey, Store};
+use super::version::Version;
 use crate::reply::{self, Status};
 
 /// A reply is truncated after the record that brings it to this size.
@@ -39,7 +37,7 @@ pub fn continuation_key(key: &[u8], reverse: bool) -> Vec<u8> {
 }
 
 /// Builds the reply to a range read. A query does this in one turn, and a step of a transaction may take several turns.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct RangeBuilder {
     /// The offset of the reply in the output.
     start: usize,
@@ -213,92 +211,6 @@ impl Kv {
         Ok(())
     }
 
-    fn query_history(
-        &self,
-        request: &ArchivedHistoryQuery,
-        visits: &mut usize,
-        out: &mut Vec<u8>,
-    ) -> Result<(), Status> {
-        let (start_revision, sub_revision) = (request.revision.to_native(), request.sub_revision.to_native());
-        let with_previous = request.flags.to_native() & PREV_KV != 0;
-        let detail = if with_previous { WatchDetail::WithPrevious } else { WatchDetail::Changes };
-        self.watch_detail.set(self.watch_detail.get().max(detail));
-        let start_revision = if start_revision == 0 { self.store.revision + 1 } else { start_revision };
-        if start_revision < self.store.compact_revision {
-            return Err(Status::Compacted);
-        }
-        if start_revision > self.store.revision + 1 {
-            return Err(Status::FutureRevision);
-        }
-        let (from, end) = (request.key.as_slice(), request.end.as_slice());
-        let start = reply::begin(out);
-        out.extend_from_slice(&[0; 16]);
-        // The current event group: its revision, its offset in `out` and its number of events.
-        let mut group: Option<(u64, usize, u32)> = None;
-        let mut next_position = (self.store.revision + 1, 0);
-        let mut is_partial = false;
-        let (first_change, initial_budget) = (self.store.first_change_at(start_revision), *visits);
-        for (number, change) in self.store.changes(first_change + u64::from(sub_revision)) {
-            let revision = change.revision;
-            if revision > self.store.revision {
-                break; // The change belongs to an unfinished command.
-            }
-            let is_new_revision = group.is_none_or(|(current, _, _)| current != revision);
-            if is_new_revision {
-                close_group(group.take(), out);
-            }
-            if self.store.should_yield(*visits, initial_budget) || out.len() - start >= RESPONSE_BYTES_MAX {
-                // Stop between two revisions, unless the first revision alone is too large for one reply.
-                next_position = match group.take() {
-                    Some((current, offset, _)) if current != start_revision => {
-                        out.truncate(offset);
-                        (current, 0)
-                    }
-                    open_group => {
-                        close_group(open_group, out);
-                        // Only the events of `start_revision` can be split over several replies. For any other revision, the next
-                        // query starts at its first event.
-                        (revision, if revision == start_revision { (number - first_change) as u32 } else { 0 })
-                    }
-                };
-                is_partial = true;
-                break;
-            }
-            *visits -= 1;
-            if is_new_revision {
-                group = Some((revision, out.len(), 0));
-                out.extend_from_slice(&[0; 16]);
-            }
-            if !in_range(change.key, from, end) {
-                continue;
-            }
-            match self.store.version_written_by(number, &change) {
-                _ if change.is_deletion => write_deletion(change.key, revision, out),
-                Some(version) => version.write_record(change.key, true, 0, out),
-                None => continue,
-            }
-            if with_previous
-                && revision > self.store.compact_revision
-                && let Some(previous) = change.previous()
-                && let Some(previous) = match previous.mod_revision() == revision {
-                    true => self.store.get_at(change.key, revision - 1), // The key changed twice in this revision.
-                    false => Some(previous),
-                }
-            {
-                previous.write_record(change.key, true, PREV_KV, out);
-            }
-            if let Some((_, _, events)) = &mut group {
-                *events += 1;
-            }
-        }
-        close_group(group, out);
-        let body_offset = start + reply::HEADER_BYTES;
-        out[body_offset..body_offset + 8].copy_from_slice(&next_position.0.to_le_bytes());
-        out[body_offset + 8..body_offset + 12].copy_from_slice(&next_position.1.to_le_bytes());
-        reply::finish(out, start, Status::Ok, u16::from(is_partial) * reply_flag::PARTIAL, self.store.revision);
-        Ok(())
-    }
-
     fn query_lease(&self, id: u64, with_keys: bool, from: &[u8], visits: &mut usize, out: &mut Vec<u8>) {
         let Some(ttl_s) = self.lease_ttl(id) else {
             return reply::write_status(out, Status::LeaseNotFound, self.store.revision);
@@ -322,7 +234,9 @@ impl Kv {
                     break;
                 }
                 *visits -= 1;
-                if let Some(version) = self.store.get_at(&key[8..], self.store.revision) {
+                if !self.store.is_covered(&key[8..])
+                    && let Some(version) = self.store.get_at(&key[8..], self.store.revision)
+                {
                     version.write_record(&key[8..], false, 0, out);
                     count += 1;
                 }
@@ -360,7 +274,8 @@ impl Kv {
         let start = reply::begin(out);
         let lease_count = self.store.tables[LEASES].len();
         let Store { compact_revision: compacted, live_keys, live_bytes, .. } = self.store;
-        let (history_bytes, total_bytes) = (self.store.history_bytes(), self.store.size_bytes());
+        let (history_bytes, total_bytes) = (self.history_bytes().0, self.store.size_bytes());
+        let live_bytes = live_bytes - self.store.covered_bytes();
         let Maintenance { alarms, policy, downgrade } = &self.maintenance;
         let (quota, downgrade) = (policy.quota, *downgrade);
         for word in [
@@ -378,17 +293,7 @@ impl Kv {
         }
         write_alarms(out, alarms.iter());
         // Progress notifications use this revision, so it excludes an unfinished command, whose events are not sent yet.
-        let revision = self.execution.as_ref().map_or(self.store.revision, |execution| execution.start_revision);
+        let revision = self.command_start_revision.unwrap_or(self.store.revision);
         reply::finish(out, start, Status::Ok, 0, revision);
-    }
-}
-
-/// Fills in the header of a revision's event group, or removes the group if it has no events. `group` holds the revision, the
-/// group's offset in `out` and the number of events.
-fn close_group(group: Option<(u64, usize, u32)>, out: &mut Vec<u8>) {
-    match group {
-        Some((_, offset, 0)) => out.truncate(offset),
-        Some((revision, offset, events)) => super::write::close_group(revision, offset, events, out),
-        None => {}
     }
 }

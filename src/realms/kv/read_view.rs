@@ -11,7 +11,8 @@ use super::Kv;
 use super::auth::Auth;
 use super::lease::LeaseRecord;
 use super::ops::{RangeParams, Record, flag};
-use super::store::{KEYS, LEASE_KEYS, LEASES, META, Store, Version};
+use super::store::{KEYS, LEASE_KEYS, LEASES, META, Store};
+use super::version::Version;
 use crate::loss::{self, OnDamage, Unreadable};
 use crate::reply::Status;
 
@@ -84,15 +85,19 @@ impl ReadView {
     /// The lowest lease id above `after` to which a key is attached. During a move, the lease itself may not exist in this copy.
     pub fn next_attached_lease(&self, after: u64) -> Option<u64> {
         let from = after.checked_add(1)?.to_be_bytes();
-        let (key, _) = self.store.tables[LEASE_KEYS].ascend(Bound::Included(&from[..])).next()?;
-        key.to_vec().first_chunk().map(|lease| u64::from_be_bytes(*lease))
+        self.store.tables[LEASE_KEYS].ascend(Bound::Included(&from[..])).find_map(|(attachment, _)| {
+            let attachment = attachment.to_vec();
+            let (lease, key) = attachment.split_first_chunk()?;
+            (!self.store.is_covered(key)).then(|| u64::from_be_bytes(*lease))
+        })
     }
 
     /// The keys attached to a lease.
     pub fn lease_keys(&self, lease: u64) -> impl Iterator<Item = Vec<u8>> {
         let start = lease.to_be_bytes();
         let keys = self.store.tables[LEASE_KEYS].ascend(Bound::Included(&start[..])).map(|(key, _)| key.to_vec());
-        keys.take_while(move |key| key.starts_with(&start)).map(|key| key[size_of::<u64>()..].to_vec())
+        let keys = keys.take_while(move |key| key.starts_with(&start)).map(|key| key[size_of::<u64>()..].to_vec());
+        keys.filter(|key| !self.store.is_covered(key))
     }
 
     /// The current version of a key.

@@ -3,6 +3,7 @@ mod large;
 mod maintenance;
 mod moves;
 mod permissions;
+mod tombstones;
 mod walks;
 
 use std::rc::Rc;

@@ -9,12 +9,12 @@ use super::Kv;
 use super::execution::{Execution, PlanItem, ScanState};
 use super::limits::{REPLY_BYTES_MAX, SCANNED_RECORDS_MAX};
 use super::ops::{
-    ArchivedDelete, ArchivedOp, ArchivedSort, ArchivedStep, EVENTS_OMITTED, GROUP_BYTES, PREV_KV, PutRef, Write, flag,
-    reply_flag,
+    ArchivedOp, ArchivedSort, ArchivedStep, EVENTS_OMITTED, GROUP_BYTES, PREV_KV, PutRef, Write, flag, reply_flag,
 };
 use super::read::RangeBuilder;
-use super::store::{LATEST, LEASE_KEYS, PreviousRef, write_deletion};
-use super::{DELETES_PER_TURN, VISITS_PER_TURN, WatchDetail, visits_to_work};
+use super::store::{LATEST, PreviousRef};
+use super::{VISITS_PER_TURN, WatchDetail, visits_to_work};
+use crate::loss::{self, OnDamage, Unreadable};
 use crate::reply::{self, Status};
 use crate::{ApplyContext, BYTES_PER_VISIT, Effects, Progress};
 
@@ -55,8 +55,7 @@ impl Kv {
                     self.commit(&mut execution, effects);
                 }
             }
-            let (next_op_index, start_revision) = (execution.op_index + 1, execution.start_revision);
-            execution.reset(next_op_index, start_revision);
+            execution.reset(execution.op_index + 1);
             visits = visits.saturating_sub(4 + self.take_copy_cost());
         }
         effects.work = visits_to_work(VISITS_PER_TURN - visits);
@@ -69,7 +68,7 @@ impl Kv {
     /// Starts an execution that uses the buffers of `spare_execution`. The caller must store it back there when it ends.
     pub(super) fn begin_execution(&mut self) -> Box<Execution> {
         let mut execution = self.spare_execution.take().unwrap_or_default();
-        execution.reset(0, self.store.revision);
+        execution.reset(0);
         execution
     }
 
@@ -80,7 +79,7 @@ impl Kv {
             None if self.lease_ttl(lease).is_some() => {
                 self.store.activity.leases_expired += 1;
                 let plan = vec![PlanItem::Revoke { lease }];
-                Box::new(Execution { plan, start_revision: self.store.revision, ..Execution::default() })
+                Box::new(Execution { plan, ..Execution::default() })
             }
             None => {
                 reply::write_status(&mut effects.reply, Status::LeaseNotFound, self.store.revision);
@@ -119,7 +118,11 @@ impl Kv {
                 self.put(&put.as_put_ref(), execution, effects);
             }
             ArchivedOp::Delete(_) => execution.plan.push(PlanItem::Delete),
-            ArchivedOp::Txn(txn) => return self.plan_txn(op, txn, &mut execution.plan, visits),
+            ArchivedOp::Txn(txn) => {
+                if self.plan_txn(op, txn, &mut execution.plan, visits)? == Progress::Pending {
+                    return Ok(Progress::Pending);
+                }
+            }
             ArchivedOp::Grant(grant) => {
                 let (lease, ttl_s) = self.grant(grant.lease.to_native(), grant.ttl_s.to_native(), ctx.ticks)?;
                 let start = reply::begin(&mut effects.reply);
@@ -136,12 +139,15 @@ impl Kv {
                 reply::write_status(&mut effects.reply, Status::Ok, self.store.revision);
             }
         }
-        Ok(Progress::Done)
+        self.check_atomic_limit(op, execution).map(|()| Progress::Done)
     }
 
     pub(super) fn check_put(&self, put: &PutRef<'_>) -> Result<(), Status> {
         if put.lease != 0 && self.lease_ttl(put.lease).is_none() {
             return Err(Status::LeaseNotFound);
+        }
+        if put.lease != 0 && self.is_lease_full(put.lease, put.key) {
+            return Err(Status::TooManyRecords);
         }
         if put.flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) != 0 && self.current_value_len(put.key).is_none() {
             return Err(Status::KeyNotFound);
@@ -204,7 +210,7 @@ impl Kv {
     }
 
     /// The revision as the current operation sees it. Once the operation has changed a key, this is the store's next revision.
-    fn pending_revision(&self, execution: &Execution) -> u64 {
+    pub(super) fn pending_revision(&self, execution: &Execution) -> u64 {
         self.store.revision + u64::from(execution.sub_revision > 0)
     }
 
@@ -267,7 +273,7 @@ impl Kv {
 
     /// Appends the previous version of a key, if any. In an event for watchers (`flags` is `PREV_KV`), this is the version from
     /// before the current revision, even if the key changed twice in that revision.
-    fn write_previous(&self, key: &[u8], previous: Option<PreviousRef>, flags: u16, out: &mut Vec<u8>) {
+    pub(super) fn write_previous(&self, key: &[u8], previous: Option<PreviousRef>, flags: u16, out: &mut Vec<u8>) {
         let revision = self.store.revision;
         let replaced_version = previous.and_then(|previous| self.store.previous_version(previous));
         let old_version = match replaced_version {
@@ -282,7 +288,7 @@ impl Kv {
     }
 
     /// Whether the caller should append an event to `effects.changes`. Starts the event group if necessary.
-    fn should_emit_event(&self, execution: &mut Execution, effects: &mut Effects) -> bool {
+    pub(super) fn should_emit_event(&self, execution: &mut Execution, effects: &mut Effects) -> bool {
         let detail = self.watch_detail.get();
         let is_same_detail = *execution.watch_detail.get_or_insert(detail) == detail;
         if detail == WatchDetail::Off || execution.has_omitted_events || !is_same_detail {
@@ -291,124 +297,6 @@ impl Kv {
         let start = begin_group(execution, effects);
         execution.has_omitted_events = effects.changes.len() - start > GROUP_BYTES;
         !execution.has_omitted_events
-    }
-
-    /// Deletes a key if it exists. With `with_previous`, appends the deleted version to the reply.
-    pub(super) fn delete_key(
-        &mut self,
-        key: &[u8],
-        with_previous: bool,
-        execution: &mut Execution,
-        effects: &mut Effects,
-    ) {
-        let revision = self.store.revision + 1;
-        let Some(previous) = self.store.delete(revision, key) else { return };
-        self.attach(key, previous.lease, 0);
-        execution.sub_revision += 1;
-        if let Some(scan) = &mut execution.scan {
-            scan.deleted_count += 1;
-            if with_previous && effects.needs_reply() {
-                scan.is_truncated |= effects.reply.len() >= REPLY_BYTES_MAX;
-                if !scan.is_truncated {
-                    self.write_previous(key, Some(previous), 0, &mut effects.reply);
-                }
-            }
-        }
-        if self.should_emit_event(execution, effects) {
-            write_deletion(key, revision, &mut effects.changes);
-            if self.watch_detail.get() == WatchDetail::WithPrevious {
-                self.write_previous(key, Some(previous), PREV_KV, &mut effects.changes);
-            }
-        }
-    }
-
-    fn begin_deletion(execution: &mut Execution, effects: &mut Effects) {
-        if execution.scan.is_none() {
-            execution.scan = Some(ScanState { reply_offset: reply::begin(&mut effects.reply), ..ScanState::default() });
-            effects.reply.extend_from_slice(&[0; 8]);
-        }
-    }
-
-    fn finish_deletion(&mut self, execution: &mut Execution, effects: &mut Effects) {
-        if let Some(scan) = execution.scan.take() {
-            let body_offset = scan.reply_offset + reply::HEADER_BYTES;
-            effects.reply[body_offset..body_offset + 8].copy_from_slice(&scan.deleted_count.to_le_bytes());
-            let flags = u16::from(scan.is_truncated) * reply_flag::PARTIAL;
-            reply::finish(&mut effects.reply, scan.reply_offset, Status::Ok, flags, self.pending_revision(execution));
-        }
-    }
-
-    fn delete(
-        &mut self,
-        delete: &ArchivedDelete,
-        execution: &mut Execution,
-        visits: &mut usize,
-        effects: &mut Effects,
-    ) -> Progress {
-        Kv::begin_deletion(execution, effects);
-        let with_previous = delete.flags.to_native() & flag::PREV_KV != 0;
-        let from = execution.scan.as_mut().and_then(|scan| scan.next_key.take());
-        let mut keys: Vec<Vec<u8>> = Vec::new();
-        let (mut stop_key, mut value_bytes) = (None, 0);
-        let range = (from.as_deref().unwrap_or(&delete.key), delete.end.as_slice());
-        if from.is_none() && !delete.end.is_empty() && self.is_all_deleted(range) {
-            *visits = visits.saturating_sub(4);
-            self.finish_deletion(execution, effects);
-            return Progress::Done;
-        }
-        // Collect the keys first, because the table cannot change during a scan.
-        let next = self.store.scan(range, LATEST, visits, |key, version| {
-            if keys.len() == DELETES_PER_TURN || value_bytes >= VISITS_PER_TURN * BYTES_PER_VISIT {
-                stop_key = Some(key.to_vec());
-                return false;
-            }
-            keys.push(key.to_vec());
-            value_bytes += version.value().len();
-            true
-        });
-        let (mut copy_cost, mut rest) = (0, keys.iter());
-        while copy_cost < VISITS_PER_TURN
-            && let Some(key) = rest.next()
-        {
-            self.delete_key(key, with_previous, execution, effects);
-            copy_cost += self.take_copy_cost();
-        }
-        // Continue at the first key that was not deleted. It is a collected key that the loop did not reach, or else the key at
-        // which collecting or scanning stopped.
-        let next = rest.next().cloned().or(stop_key).or(next);
-        if next.is_some() {
-            if let Some(scan) = &mut execution.scan {
-                scan.next_key = next;
-            }
-            *visits = 0;
-            return Progress::Pending;
-        }
-        *visits = visits.saturating_sub(keys.len() + copy_cost);
-        self.finish_deletion(execution, effects);
-        Progress::Done
-    }
-
-    fn revoke(&mut self, lease: u64, execution: &mut Execution, visits: &mut usize, effects: &mut Effects) -> Progress {
-        Kv::begin_deletion(execution, effects);
-        let lease_prefix = lease.to_be_bytes();
-        // Deleting a key detaches it, so each turn can start at the lease's first key.
-        let attachments = self.store.tables[LEASE_KEYS].scan_prefix(&lease_prefix).take(DELETES_PER_TURN);
-        let keys: Vec<_> = attachments.map(|(key, _)| key.to_vec()).collect();
-        let (mut copy_cost, mut rest) = (0, keys.iter());
-        while copy_cost < VISITS_PER_TURN
-            && let Some(key) = rest.next()
-        {
-            self.delete_key(&key[8..], false, execution, effects);
-            copy_cost += self.take_copy_cost();
-        }
-        if keys.len() == DELETES_PER_TURN || rest.next().is_some() {
-            *visits = 0;
-            return Progress::Pending;
-        }
-        *visits = visits.saturating_sub(keys.len() * (VISITS_PER_TURN / DELETES_PER_TURN) + copy_cost);
-        self.remove_lease(lease);
-        self.finish_deletion(execution, effects);
-        Progress::Done
     }
 
     fn range_step(
@@ -446,8 +334,22 @@ impl Kv {
             true => REPLY_BYTES_MAX.saturating_sub(execution.dropped_bytes),
             false => builder.len_limit.min(REPLY_BYTES_MAX),
         };
-        let (next_key, is_full) =
-            builder.scan_step(&self.store, range, from.as_deref(), revision, visits, &mut effects.reply);
+        let (initial_builder, initial_len, initial_visits) = (builder.clone(), effects.reply.len(), *visits);
+        let mut scan_step = || {
+            (*builder, *visits) = (initial_builder.clone(), initial_visits);
+            effects.reply.truncate(initial_len);
+            builder.scan_step(&self.store, range, from.as_deref(), revision, visits, &mut effects.reply)
+        };
+        // The history is not prefetched, so this read may be the first to find damage.
+        let (next_key, is_full) = match loss::catch(OnDamage::Retry, &mut scan_step) {
+            Ok(result) => result,
+            Err(Unreadable::Lost(_)) => scan_step(),
+            Err(Unreadable::Repairing) => {
+                effects.reply.truncate(initial_len);
+                execution.scan = Some(ScanState { builder: Some(initial_builder), next_key: from, ..scan });
+                return Progress::Pending;
+            }
+        };
         *visits = visits.saturating_sub((effects.reply.len() - start_len) / BYTES_PER_VISIT);
         if next_key.is_some() && !is_full {
             scan.next_key = next_key;

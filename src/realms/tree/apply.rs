@@ -42,6 +42,7 @@ pub struct RequestContext<'a> {
     pub ticks: Nanos,
     /// The current feature level.
     pub level: u16,
+    pub limits: crate::WorkLimits,
 }
 
 /// The result of a successful operation.
@@ -59,7 +60,18 @@ impl<'a> RequestContext<'a> {
     pub fn parse(ctx: &ApplyContext, command: &Command<'a>, zxid: u64) -> Option<(RequestContext<'a>, &'a [u8])> {
         let (ids, record) = AuthIds::take(command.payload)?;
         let session = command.envelope.session;
-        Some((RequestContext { ids, session, zxid, wall_ms: ctx.wall_ms, ticks: ctx.ticks, level: ctx.level }, record))
+        Some((
+            RequestContext {
+                ids,
+                session,
+                zxid,
+                wall_ms: ctx.wall_ms,
+                ticks: ctx.ticks,
+                level: ctx.level,
+                limits: ctx.limits,
+            },
+            record,
+        ))
     }
 }
 

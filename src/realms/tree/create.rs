@@ -86,6 +86,9 @@ impl Tree {
         if matches!(parent.kind, NodeKind::Ephemeral { .. }) {
             return Err(code::NO_CHILDREN_FOR_EPHEMERALS);
         }
+        if mode.is_ephemeral && request.limits.is_exceeded_by(|| self.store.ephemeral_count_of(request.session) + 1) {
+            return Err(code::QUOTA_EXCEEDED);
+        }
         let data_len = create.data.map_or(0, <[u8]>::len) as i64;
         if self.settings.enforce_quota {
             quota::check(&self.store, &self.scratch.path, data_len, 1)?;

@@ -1,4 +1,4 @@
-//! Commands that take more than one turn. Queries wait until such a command has finished, so they never see its partial result.
+//! Commands that take more than one turn. The apply stage serves no queries meanwhile, because they would see a partial result.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use super::changes::Change as Event;
 use super::jute::Reader;
 use super::keeper::SubtreeDeletion;
 use super::multi::MultiState;
-use super::ops::{Change, op};
+use super::ops::{Change, kind, op};
 use super::{Tree, paths, quota};
 use crate::{ApplyContext, Effects};
 
@@ -39,7 +39,25 @@ pub enum Task {
     DeleteSubtree(SubtreeDeletion),
 }
 
+/// The end of a session counts as a long command from this many ephemeral znodes on.
+const MANY_EPHEMERALS: u64 = 100;
+
+/// The session that a command ends, if it ends one.
+pub(super) fn ended_session(command: &Command<'_>) -> Option<u64> {
+    match command.envelope.kind {
+        kind::CLOSE_SESSION => Some(command.envelope.session),
+        kind::EXPIRE_SESSION => command.payload.first_chunk().map(|id| u64::from_be_bytes(*id)),
+        _ => None,
+    }
+}
+
 impl Tree {
+    /// Whether a command may delete far more znodes than it names.
+    pub fn may_take_long(&self, command: &Command<'_>) -> bool {
+        super::ops::opcode_of(command.envelope.kind) == op::REMOVE_RECURSIVE
+            || ended_session(command).is_some_and(|session| self.store.ephemeral_count_of(session) >= MANY_EPHEMERALS)
+    }
+
     /// Works on the task for one turn. Returns true when it has finished.
     pub(super) fn run_task(
         &mut self,
@@ -79,7 +97,8 @@ impl Tree {
 
     fn delete_ephemerals(&mut self, session: u64, ephemerals: &mut BTreeSet<Vec<u8>>, effects: &mut Effects) -> bool {
         while let Some(first_path) = ephemerals.first() {
-            if self.store.is_budget_exhausted() {
+            let read_first = || [first_path, paths::split(first_path).0].map(|path| self.store.node(path));
+            if self.store.is_budget_exhausted() || self.store.awaits_repair(read_first) {
                 return false;
             }
             // Write the parent's record only once for each group of consecutive siblings.
@@ -88,6 +107,7 @@ impl Tree {
             parent.pzxid = parent.pzxid.max(self.zxid);
             while !self.store.is_budget_exhausted()
                 && let Some(path) = ephemerals.first().filter(|path| paths::split(path).0 == parent_path)
+                && !self.store.awaits_repair(|| self.store.node(path))
             {
                 let node = self.store.node(path).expect("an indexed ephemeral znode exists");
                 let (acl, data_len) = (node.acl(), node.data().map_or(0, <[u8]>::len));

@@ -112,7 +112,7 @@ impl Tree {
             deletion.scan.bytes = self.removal_cost(path.len(), root);
         }
         if !deletion.is_validated {
-            if !self.validate_subtree(request, path, node_limit, deletion)? {
+            if !self.validate_subtree(request, path, request.limits.cap(node_limit), deletion)? {
                 self.store.spend(usize::MAX);
                 return Ok(None);
             }
@@ -122,7 +122,9 @@ impl Tree {
             }
             self.store.work.add(deletion.scan.count * work::REMOVAL_COST);
         }
-        while !self.store.is_budget_exhausted() {
+        let awaits_repair =
+            |tree: &Tree| tree.store.awaits_repair(|| tree.store.node(paths::split(&tree.last_descendant(path)?).0));
+        while !self.store.is_budget_exhausted() && !awaits_repair(self) {
             let descendant = self.last_descendant(path);
             let next_path = descendant.as_deref().unwrap_or(path);
             let (node, parent) = (self.node_meta(next_path)?, self.node_meta(paths::split(next_path).0)?);

@@ -50,7 +50,15 @@ impl Tree {
         out: &mut Vec<u8>,
     ) -> Result<bool, DecodeError> {
         let (level, opcode, record) = decode_record(record)?;
-        let request = RequestContext { ids, session, level, zxid: self.zxid, wall_ms: 0, ticks: Nanos(0) };
+        let request = RequestContext {
+            ids,
+            session,
+            level,
+            zxid: self.zxid,
+            wall_ms: 0,
+            ticks: Nanos(0),
+            limits: Default::default(),
+        };
         let (result, path) = match opcode {
             op::MULTI => return self.precheck_multi(&request, record, cursor, visits, out),
             op::RECONFIG => (Err(code::RECONFIG_DISABLED), None),

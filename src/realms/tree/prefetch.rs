@@ -5,7 +5,7 @@ use quorate_state::table::{LeafPrefetcher, ScanRange};
 use quorate_state::{Command, PrefetchSet};
 
 use super::acl::AuthIds;
-use super::execution::{Execution, Task};
+use super::execution::{Execution, Task, ended_session};
 use super::jute::Reader;
 use super::ops::{MultiOps, kind, op};
 use super::read::internal_op;
@@ -41,8 +41,7 @@ impl Tree {
         let prefetcher = &mut self.store.tables[table::NODES].prefetcher(prefetch);
         let (payload, record) = (command.payload, Tree::command_record(command.payload).unwrap_or_default());
         let session = match command.envelope.kind {
-            kind::CLOSE_SESSION => command.envelope.session,
-            kind::EXPIRE_SESSION => payload.first_chunk().map_or(0, |id| u64::from_be_bytes(*id)),
+            kind::CLOSE_SESSION | kind::EXPIRE_SESSION => ended_session(command).unwrap_or(0),
             kind::REAP => return prefetch_with_parent(payload, prefetcher),
             kind if i32::from(kind) == op::MULTI => {
                 // Skip the parts that the unfinished multi has already executed. If `command` is a later multi in the log, this

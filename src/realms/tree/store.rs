@@ -295,6 +295,16 @@ impl Store {
         paths
     }
 
+    /// See `loss::awaits_repair`.
+    #[inline]
+    pub fn awaits_repair<R>(&self, reads: impl FnOnce() -> R) -> bool {
+        self.tables[NODES].evicted_count() > 0 && quorate_state::loss::awaits_repair(reads)
+    }
+
+    pub fn ephemeral_count_of(&self, session: u64) -> u64 {
+        self.ephemerals.get(&session).map_or(0, |paths| paths.len() as u64)
+    }
+
     /// Deletes a znode returned by `take_ephemerals`. `acl` is the znode's ACL id. Must not be called during a multi.
     pub fn remove_ephemeral(&mut self, path: &[u8], acl: u32) {
         assert!(self.undo_log.is_none(), "a session ends in the middle of a multi");
@@ -423,6 +433,10 @@ impl Store {
         mut visitor: impl FnMut(&mut QueryCursor, Key<'_>, Node<'_>) -> usize,
     ) -> bool {
         let from = if cursor.key.is_empty() { Bound::Included(prefix) } else { Bound::Excluded(&cursor.key[..]) };
+        if self.awaits_repair(|| self.tables[NODES].ascend(from).nth(1)) {
+            *visits = 0;
+            return false;
+        }
         for (key, record) in self.tables[NODES].ascend(from) {
             if !key.starts_with(prefix) {
                 break;
@@ -431,7 +445,8 @@ impl Store {
                 let cost = visitor(cursor, key, Node::new(record));
                 cursor.scanned_records += 1 + cost as u64 / 8;
                 *visits = visits.saturating_sub(1 + cost + key.len() / BYTES_PER_VISIT);
-                if *visits == 0 || self.tables[NODES].should_pause() {
+                let read_next = || self.tables[NODES].ascend(Bound::Excluded(&key.to_vec())).next();
+                if *visits == 0 || self.tables[NODES].should_pause() || self.awaits_repair(read_next) {
                     *visits = 0;
                     key.copy_to(&mut cursor.key);
                     return false;

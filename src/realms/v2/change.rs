@@ -132,6 +132,13 @@ impl V2 {
             Err((code::NOT_FOUND, _)) if flags & flag::REFRESH == 0 => None,
             Err(error) => return Err(error),
         };
+        let has_ttl = |path: &&[u8]| self.node(&path_to_key(path)).is_some_and(|node| node.expires_at > 0);
+        if ctx.limits.atomic_records_max > 0
+            && old_node.is_none()
+            && let Some(dir) = path_prefixes(&path).find(has_ttl)
+        {
+            self.check_atomic_limit(ctx, dir, path_prefixes(&path[dir.len()..]).count())?;
+        }
         let refreshed_node = old_node.filter(|_| flags & flag::REFRESH != 0);
         let is_dir = flags & flag::DIR != 0;
         let (kind, value) = if is_dir { (NodeKind::Dir, &[][..]) } else { (NodeKind::File, change.value) };
@@ -159,6 +166,9 @@ impl V2 {
             return Err((code::NOT_A_FILE, path.to_vec()));
         }
         check_conditions(change, &old_node)?;
+        if change.ttl_s.is_some() && old_node.expires_at == 0 {
+            self.check_atomic_limit(ctx, path, 0)?;
+        }
         let value = if flags & flag::REFRESH != 0 { old_node.value } else { change.value };
         let node =
             Node { created_index: old_node.created_index, ..self.new_node(ctx, change.ttl_s, old_node.kind, value) };
@@ -174,8 +184,17 @@ impl V2 {
         if flags & flag::RECURSIVE == 0 && self.tables[NODES].scan_prefix(&path_to_key(path)).nth(1).is_some() {
             return Err((code::NOT_EMPTY, path.to_vec()));
         }
+        self.check_atomic_limit(ctx, path, 0)?;
         check_conditions(change, &old_node)?;
         Ok(self.deletion(ctx, action, path, &old_node))
+    }
+
+    /// Fails if a directory with `added_count` more nodes is too large for one command to delete.
+    fn check_atomic_limit(&self, ctx: &ApplyContext, path: &[u8], added_count: usize) -> Result<(), OpError> {
+        match ctx.limits.is_exceeded_by(|| self.tables[NODES].count_prefix(&path_to_key(path)) + added_count as u64) {
+            true => Err((code::NOT_EMPTY, [path, b" has more keys than --max-atomic-records allows"].concat())),
+            false => Ok(()),
+        }
     }
 
     fn deletion(&self, ctx: &ApplyContext, action: Action, path: &[u8], old_node: &Node<'_>) -> Mutation {

@@ -74,6 +74,8 @@ fn sample_messages() -> Vec<Msg> {
         Msg::FetchDelta { epoch: Epoch(5), index: Index(9), since: Index(3), offset: 7 },
         Msg::LeafRequest { id: 8, request: vec![1, 2] },
         Msg::LeafResponse { id: 8, bytes: vec![3] },
+        Msg::LeaseRequest { epoch: Epoch(2), id: 9, request: vec![4] },
+        Msg::LeaseReply { id: 9, reply: vec![5] },
         Msg::Membership { epoch: Epoch(3), index: Index(4), config: Membership::with_voters(3) },
         Msg::MemberChange { id: 9, change: MemberChange::Remove { node: NodeId(3) } },
         Msg::MemberChangeResult { id: 9, outcome: ChangeOutcome::MemberNotFound },

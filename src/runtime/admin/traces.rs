@@ -1,7 +1,7 @@
 //! Collects per-batch traces from all members, which show where slow writes spent their time.
 //!
 //! HTTP and peer requests choose batches with one of these selectors: `slowest` (of the last hour), `last`, `minute-N` (counted
-//! from the Unix epoch) or `batches-N-M`.
+//! from the Unix epoch) or `batches-N-M`. The selector `timeline` returns only this node's traces, in a short form.
 
 use quorate_base::{Index, Nanos};
 use quorate_observe::{Step, Trace, TraceQuery};
@@ -17,7 +17,7 @@ const BATCHES_MAX: usize = 10;
 
 #[derive(Debug, thiserror::Error)]
 pub enum TraceError {
-    #[error("{0:?} is not a selection of batches; use slowest, last, minute-N or batches-N-M")]
+    #[error("{0:?} is not a selection of batches; use slowest, last, timeline, minute-N or batches-N-M")]
     InvalidSelector(String),
     #[error(transparent)]
     Node(#[from] NodeError),
@@ -28,6 +28,7 @@ fn parse_selector(selector: &str) -> Option<TraceQuery> {
     match (kind, argument) {
         ("slowest", "") => Some(TraceQuery::Slowest),
         ("last", "") => Some(TraceQuery::Recent),
+        ("timeline", "") => Some(TraceQuery::Timeline),
         ("minute", number) => Some(TraceQuery::Minute(number.parse().ok()?)),
         ("batches", index_list) => {
             let indexes = index_list.split('-').map(|number| number.parse().ok().map(Index));
@@ -41,16 +42,30 @@ fn seconds(duration: Nanos) -> f64 {
     duration.0 as f64 / 1e9
 }
 
-fn trace_json(node: u8, batch: &Trace) -> Value {
-    let (step, elapsed) = batch.longest_step();
-    let (step, slowest_node) = match step {
+/// The name of a step in a trace of `node`, and the node that has spent the time.
+fn describe_step(node: u8, step: Step) -> (&'static str, u8) {
+    match step {
         Step::Queue => ("queue", node),
         Step::Disk => ("disk", node),
         Step::Follower(id) => ("follower", id.0),
         Step::Leader => ("leader", node),
         Step::Apply => ("apply", node),
-    };
+    }
+}
+
+/// The start in milliseconds since the Unix epoch, the duration in microseconds, whether the node led, the longest step, and the
+/// background tasks.
+fn timeline_json(batch: &Trace) -> Value {
+    let (start_ms, (step, _)) =
+        (batch.wall_ms.saturating_sub(batch.queue_time.as_millis()), describe_step(0, batch.longest_step().0));
+    json!([start_ms, batch.total_time().0 / 1000, batch.is_leader, step, batch.tasks.names()])
+}
+
+fn trace_json(node: u8, batch: &Trace) -> Value {
+    let (step, elapsed) = batch.longest_step();
+    let (step, slowest_node) = describe_step(node, step);
     json!({
+        "background": batch.tasks.names(),
         "node": node,
         "is_leader": batch.is_leader,
         "batch": batch.index.0,
@@ -74,6 +89,7 @@ impl Backend {
         let query = parse_selector(selector).ok_or_else(|| TraceError::InvalidSelector(selector.to_owned()))?;
         let node = self.node_client.cached_status().await?.node.0;
         match self.node_client.call(AdminRequest::Traces(query)).await? {
+            AdminResponse::Traces(traces) if selector == "timeline" => Ok(traces.iter().map(timeline_json).collect()),
             AdminResponse::Traces(traces) => {
                 Ok(json!({ "traces": traces.iter().map(|batch| trace_json(node, batch)).collect::<Vec<_>>() }))
             }
@@ -83,6 +99,9 @@ impl Backend {
 
     /// Returns the leader's trace of each selected batch, joined with the other members' traces of that batch.
     pub async fn traces(&self, selector: &str) -> Result<Value, TraceError> {
+        if selector == "timeline" {
+            return self.local_traces(selector).await;
+        }
         let traces = self.collect_traces(selector).await?;
         let batches = leader_traces(traces, selector == "last");
         let indexes: Vec<String> = batches.iter().map(|batch| batch["batch"].to_string()).collect();

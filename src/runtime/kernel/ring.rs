@@ -181,6 +181,14 @@ impl Kernel for Ring {
         check_enter(self.ring.submit());
     }
 
+    fn poll(&mut self) {
+        let has_work =
+            |queue: io_uring::SubmissionQueue<'_>| !queue.is_empty() || queue.taskrun() || queue.cq_overflow();
+        if has_work(self.ring.submission()) {
+            self.submit();
+        }
+    }
+
     fn park(&mut self, timeout: Nanos) {
         self.wait(1, 0, timeout);
     }

@@ -3,13 +3,14 @@
 use std::cell::RefCell;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use quorate_base::Origin;
 use quorate_base::channel::{ChannelWaker, noop_waker};
 use quorate_base::ports::Listener;
+use quorate_base::{Nanos, Origin};
 use quorate_doors::{Host, Servers};
 use quorate_journal::Params;
-use quorate_observe::LoopCounters;
+use quorate_observe::{LoopCounters, Task};
 use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::layout::{self, Endpoint, Stage};
@@ -17,6 +18,7 @@ use quorate_pipeline::loop_stages::LoopStages;
 use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::peer::{DirKey, Peers};
+use quorate_realms::WorkLimits;
 use quorate_replica::Replica;
 
 use super::Storage;
@@ -34,6 +36,9 @@ use crate::start_error::{StartError, journal_error};
 use crate::threads::{self, LoopThreads};
 use crate::tls_layer::TlsLayer;
 use crate::{DataDir, LoopSetup, LoopWaker, budget, clock, disk_space, memory, metric_sources};
+
+/// About how long one job of a paced worker uses the disk.
+const PACED_JOB_TIME: Nanos = Nanos(300_000);
 
 /// A node whose stages are connected but not running yet.
 pub struct Node<'a> {
@@ -78,6 +83,8 @@ impl<'a> Node<'a> {
         check_directory_key(core.order.replica(), dir_key.as_deref());
         configure_peers(&mut core.peers, config, &security)?;
         core.order.volume().checkpoints.memory_budget_bytes.set(memory_budget);
+        let pacer = dir.pacer.get_or_init(|| core.order.volume().pacer.clone());
+        pacer.is_disabled.store(!config.paces_background_io, Ordering::Relaxed);
         disk_space::watch(config, dir.clone(), params, core.order.volume()).map_err(StartError::Thread)?;
 
         let mover = match &config.move_config {
@@ -180,11 +187,15 @@ impl<'a> Node<'a> {
     fn start_helper_threads(&mut self) -> io::Result<()> {
         let edge_wakers: Vec<_> = (0..self.edges.len()).map(|index| self.waker(Endpoint::Edge(index))).collect();
         for mut worker in self.doors.workers() {
-            let wakers = edge_wakers.clone();
+            let (wakers, pacer) = (edge_wakers.clone(), self.core.order.volume().pacer.clone());
             threads::spawn(worker.name, move || {
                 loop {
                     let edge_index = (worker.work)();
                     wakers[usize::from(edge_index)].wake();
+                    if worker.is_paced {
+                        pacer.mark(Task::Scan, clock::now());
+                        sleep(pacer.pause_after(clock::now(), PACED_JOB_TIME));
+                    }
                 }
             })?;
         }
@@ -211,6 +222,7 @@ impl<'a> Node<'a> {
             dir: (spec.runs(Stage::Store) || spec.runs(Stage::Storage)).then(|| self.dir.clone()),
             counters: self.counters[index].clone(),
             buffer_count: start::buffer_count(runtime, self.config.loops.len()),
+            busy_poll: if spec.stages == [Stage::Storage] { Nanos(0) } else { self.config.busy_poll },
             ..LoopSetup::new(self.wakers[index].clone())
         })
     }
@@ -219,6 +231,10 @@ impl<'a> Node<'a> {
     fn waker(&self, endpoint: Endpoint) -> Arc<LoopWaker> {
         self.wakers[endpoint.loop_index(&self.config.loops)].clone()
     }
+}
+
+fn sleep(time: Nanos) {
+    std::thread::sleep(std::time::Duration::from_nanos(time.0));
 }
 
 fn new_waker() -> Result<Arc<LoopWaker>, StartError> {
@@ -233,7 +249,10 @@ fn tuning(config: &Config, params: &Params, memory_budget: u64) -> Tuning {
     tuning.level_cap = config.hold_feature_level;
     tuning.kv_auto_compaction = config.kv_auto_compact.then_some(u64::MAX);
     budget::apply(memory_budget, &mut tuning);
-    tuning.checkpoints.sleep = |time| std::thread::sleep(std::time::Duration::from_nanos(time.0));
+    tuning.checkpoints.sleep = sleep;
+    tuning.order.replay_bytes = config.replay_bytes.unwrap_or(tuning.order.replay_bytes);
+    tuning.order.work_limits =
+        config.atomic_records_max.map(|atomic_records_max| WorkLimits { atomic_records_max, ..WorkLimits::default() });
     tuning
 }
 

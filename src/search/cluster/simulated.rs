@@ -13,7 +13,7 @@ use anyhow::{Context, Result, anyhow};
 use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::ports::{Listener, Net, NetEvent};
 use quorate_base::{BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Rng, Role};
-use quorate_doors::etcd::{self, Etcd, PasswordWorker};
+use quorate_doors::etcd::{self, Etcd, JobQueue};
 use quorate_doors::exchange::MoverChannels;
 use quorate_doors::{Args, Host, NodeSettings, NodeState, Servers, consul, consul_dns, native, zk};
 use quorate_journal::{self as journal, ExpectedOwner, Params};
@@ -52,7 +52,7 @@ struct Process {
     core: CoreStages,
     edge: Edge,
     servers: Servers,
-    passwords: Arc<PasswordWorker>,
+    passwords: Arc<JobQueue>,
     /// The admin requests that arrive on the peer port. `admin_responses` carries the responses back.
     admin_requests: Rx<(ConnId, AdminQuery)>,
     admin_responses: Tx<(ConnId, Vec<u8>)>,
@@ -188,7 +188,7 @@ impl SimCluster {
         };
         let servers = Servers::open(&configs, &addresses, &host).map_err(anyhow::Error::msg)?;
         // A real server hashes passwords on a separate thread. Here `SimCluster::turn` hashes them, with the lowest bcrypt cost.
-        let passwords = Arc::new(PasswordWorker::new(4, 1));
+        let passwords = Arc::new(JobQueue::new(4, 1));
         let mut doors = servers.new_door(origin);
         configs.etcd.has_v2 = true;
         doors.etcd = Some(Etcd::new(0, Arc::new(configs.etcd), Arc::default(), passwords.clone()));

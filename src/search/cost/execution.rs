@@ -273,6 +273,7 @@ impl<'a> Execution<'a> {
             cost.total_time += time;
             if turn.has_backlog && turn.stage == "apply" {
                 cost.wasted_time += time;
+                cost.write_time += time;
             }
             // If the step is a single write, give it extra time to finish, so that we can tell whether it changed the state.
             let grace_time =

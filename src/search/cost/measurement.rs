@@ -17,6 +17,8 @@ pub struct Cost {
     pub elapsed: Duration,
     /// The time that the apply stage spent on writes that left the size of the state unchanged.
     pub wasted_time: Duration,
+    /// The time that it spent on all writes.
+    pub write_time: Duration,
     /// The work that the stages have counted, in the unit of `quorate_base::work`.
     pub work: usize,
     pub requests: usize,

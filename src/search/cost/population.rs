@@ -24,11 +24,12 @@ enum Goal {
     Records,
     Memory,
     WastedTime,
+    LongestWrite,
     MemoryPerByte,
     LoggedPerByte,
 }
 
-const GOALS: [(Goal, &str); 9] = [
+const GOALS: [(Goal, &str); 10] = [
     (Goal::LongestTurn, "longest turn within the limit, ms"),
     (Goal::PerByteSent, "ns per byte sent or received"),
     (Goal::PerByteStored, "ns per call and byte stored earlier"),
@@ -36,6 +37,7 @@ const GOALS: [(Goal, &str); 9] = [
     (Goal::Records, "records stored and requests pending"),
     (Goal::Memory, "MiB allocated"),
     (Goal::WastedTime, "ms per write without effect"),
+    (Goal::LongestWrite, "ms for which one request holds all writes"),
     (Goal::MemoryPerByte, "bytes allocated per byte sent"),
     (Goal::LoggedPerByte, "bytes logged per byte sent"),
 ];
@@ -55,6 +57,7 @@ impl Goal {
             Goal::UncountedWork => nanos / (nominal_time(cost.work).as_nanos() + 500_000) as f64,
             Goal::Records => cost.added_records as f64 + cost.pending_requests as f64,
             Goal::WastedTime => cost.wasted_time.as_secs_f64() * 1e3 / requests as f64,
+            Goal::LongestWrite => cost.write_time.as_secs_f64() * 1e3 / requests as f64,
             Goal::Memory => cost.memory_growth_bytes() as f64 / f64::from(1 << 20),
             Goal::MemoryPerByte => cost.memory_growth_bytes() as f64 / (cost.sent_bytes + 10_000) as f64,
             Goal::LoggedPerByte => cost.logged_bytes as f64 / (cost.sent_bytes + 20_000 * requests) as f64,

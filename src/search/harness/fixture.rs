@@ -117,6 +117,11 @@ pub(crate) fn build_core(setup: Setup, now: Nanos, disk: &mut impl BlockingDisk)
     let order_limits = OrderLimits { read_ahead_bytes: MEMORY_BYTES / 64, ..OrderLimits::from_params(&params) };
     let mut tuning =
         Tuning { order: order_limits, client_bytes: CLIENT_BYTES, cache_bytes: MEMORY_BYTES / 64, ..Tuning::default() };
+    // States of this size measure how long a request can hold all writes under the limit that docs/tuning.md recommends.
+    if setup.keys.is_some_and(|(_, count)| count >= 1_000_000) {
+        tuning.order.work_limits =
+            Some(quorate_realms::WorkLimits { atomic_records_max: 100_000, ..Default::default() });
+    }
     if setup.is_quick {
         tuning.timing.heartbeat = Nanos::from_millis(300);
     }
@@ -132,7 +137,7 @@ pub(crate) fn consul_hooks(probe: fn(Probe), wall_ms: fn() -> u64) -> consul::Pr
 pub(crate) fn build_edge(
     origin: Origin,
     has_auth: bool,
-    passwords: Arc<etcd::PasswordWorker>,
+    passwords: Arc<etcd::JobQueue>,
     channels: EdgeChannels,
 ) -> Edge {
     // The hooks drop the probes of health checks, so a probe never returns a result.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_base::ports::{self, CloseReason, Datagrams, NetEvent};
 use quorate_base::{ConnId, Identity, Nanos, Origin};
-use quorate_doors::etcd::PasswordWorker;
+use quorate_doors::etcd::JobQueue;
 use quorate_pipeline::edge::{Edge, EdgeChannels};
 use quorate_pipeline::layout::Stage;
 use quorate_pipeline::message::{EdgeIn, EdgeOut, Proposals};
@@ -91,7 +91,7 @@ pub struct Node {
     pub has_auth: bool,
     pub(crate) core: CoreStages,
     edge: Edge,
-    passwords: Arc<PasswordWorker>,
+    passwords: Arc<JobQueue>,
     /// When the password worker finishes its current job.
     job_ends_at: Option<Nanos>,
     pub ports: MemoryPorts,
@@ -121,14 +121,14 @@ impl Node {
 
     pub(crate) fn with_edge(
         setup: Setup,
-        edge: impl FnOnce(&CoreStages, Origin, Arc<PasswordWorker>, EdgeChannels) -> Edge,
+        edge: impl FnOnce(&CoreStages, Origin, Arc<JobQueue>, EdgeChannels) -> Edge,
     ) -> Node {
         let mut ports = MemoryPorts::default();
         ports.now = Nanos::from_millis(1000);
         let (core, [edge_channels, channels]) = fixture::build_core(setup, ports.now, &mut ports);
         let [edge_origin, origin] =
             [0, 1].map(|edge_id| Origin::new(fixture::LOCAL_MEMBER.id, edge_id, core.order.replica().boot()));
-        let passwords = Arc::new(PasswordWorker::new(fixture::PASSWORD_COST, 1));
+        let passwords = Arc::new(JobQueue::new(fixture::PASSWORD_COST, 1));
         let mut node = Node {
             edge: edge(&core, edge_origin, passwords.clone(), edge_channels),
             has_auth: setup.has_auth,

@@ -76,8 +76,8 @@ pub struct EtcdClient {
     leases: Vec<u64>,
     /// The approximate deadlines of recently granted or renewed leases.
     lease_deadlines: BTreeMap<u64, Nanos>,
-    /// For each pending renewal, the lease id and the number of its renewals that were committed when the request was sent.
-    pending_renewals: VecDeque<(u64, u64)>,
+    /// For each pending renewal, the lease id and the cluster time when the request was sent, if the lease existed then.
+    pending_renewals: VecDeque<(u64, Option<Nanos>)>,
     keep_alive_stream: u32,
     watches: BTreeMap<i64, Watch>,
     /// Watches whose creation is pending.
@@ -240,7 +240,8 @@ impl EtcdClient {
         }
         let message = LeaseId { id: lease }.encode_to_vec();
         self.grpc.write_message(out, self.keep_alive_stream, &message, false);
-        self.pending_renewals.push_back((lease, shared.oracle.renewals(lease)));
+        self.pending_renewals
+            .push_back((lease, shared.oracle.model.leases.contains_key(&lease).then_some(shared.oracle.time)));
     }
 
     /// Computes and records a lease's deadline from the TTL in a response.
@@ -385,10 +386,8 @@ impl EtcdClient {
         }
     }
 
-    /// Invariant 24: every acknowledged renewal is in the log.
     fn on_renewal_response(&mut self, message: &[u8], shared: &mut SharedState) -> Result<u64> {
-        let (lease, renewals_before) =
-            self.pending_renewals.pop_front().context("a renewal response without a request")?;
+        let (lease, sent_at) = self.pending_renewals.pop_front().context("a renewal response without a request")?;
         let LeaseKeepAliveResponse { id: response_lease, ttl, .. } = decode(message)?;
         shared.stats.etcd_replies += 1;
         ensure!(response_lease == lease, "24: lease {response_lease} was renewed instead of {lease}");
@@ -397,8 +396,7 @@ impl EtcdClient {
             ensure!(!lease_exists, "24: lease {lease} is reported as expired, but still exists");
             self.leases.retain(|id| *id != lease);
         } else {
-            let is_logged = shared.oracle.renewals(lease) > renewals_before;
-            ensure!(is_logged, "24: lease {lease} was renewed, but the renewal is not in the log");
+            shared.oracle.on_renewal_acked(lease, sent_at)?;
             shared.stats.leases_renewed += 1;
             self.record_deadline(lease, ttl as u64);
         }

@@ -123,7 +123,7 @@ impl NativeGenerator<'_> {
     fn bulk_put(&mut self) -> Write {
         let (folder, _) = folder_range(self.rng.below(FOLDER_COUNT));
         let put_count = self.rng.between(1, self.workload.bulk_count_max);
-        let first_number = self.rng.below(2_000);
+        let first_number = self.rng.below(if self.workload.bulk_count_max < 100 { 20 } else { 2_000 });
         let lease = if self.rng.chance(0.3) && !self.leases.is_empty() { *self.rng.pick(self.leases) } else { 0 };
         let flags = if self.rng.chance(0.2) { flag::PREV_KV } else { 0 };
         let value_size = self.rng.below(20) as usize;

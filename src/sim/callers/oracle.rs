@@ -57,8 +57,12 @@ pub struct ModelOracle {
     pub send_counts: BTreeMap<u128, u64>,
     /// When each lease was granted and last renewed. The renewal time is 0 until the first renewal.
     lease_times: BTreeMap<u64, (Nanos, Nanos)>,
-    /// The number of renewals of each lease, including leases that have ended.
-    renewal_counts: BTreeMap<u64, u64>,
+    /// For each lease, a cluster time before its last acknowledged renewal was sent. Such renewals need not be in the log.
+    acked_renewals: BTreeMap<u64, Nanos>,
+    /// For each expired lease, the time of the expiry minus the TTL.
+    expired_leases: BTreeMap<u64, Nanos>,
+    /// The cluster time of the last batch.
+    pub time: Nanos,
     /// When the last epoch began, in cluster time.
     epoch_start: Nanos,
     /// The number of expired leases and sessions.
@@ -95,6 +99,7 @@ impl ModelOracle {
         let (index, next_index) = (header.index, self.next_index);
         ensure!(index == next_index, "10: batch {index} is applied, but no node has applied {next_index}");
         self.next_index = header.index.next();
+        self.time = header.ticks;
         if batch.has_flag(flag::EPOCH_START) {
             self.epoch_start = header.ticks;
         }
@@ -177,7 +182,9 @@ impl ModelOracle {
                 }
                 self.lease_times.remove(&lease);
                 self.model.revoke_lease(lease);
-                let ttl_started_at = granted_at.max(renewed_at);
+                let ttl_started_at =
+                    granted_at.max(renewed_at).max(self.acked_renewals.remove(&lease).unwrap_or_default());
+                self.expired_leases.insert(lease, now.since(Nanos(ttl * 1_000_000_000)));
                 self.check_expiry(&format!("lease {lease}"), ttl_started_at, Nanos(ttl * 1_000_000_000), now)
             }
             ops::COMPACT_STEP if command.payload == self.model.revision.to_le_bytes() => {
@@ -190,7 +197,6 @@ impl ModelOracle {
                     let lease = renewal.first_chunk().map_or(0, |id| u64::from_le_bytes(*id));
                     if let Some(entry) = self.lease_times.get_mut(&lease) {
                         entry.1 = now;
-                        *self.renewal_counts.entry(lease).or_default() += 1;
                     }
                 }
                 Ok(())
@@ -199,9 +205,15 @@ impl ModelOracle {
         }
     }
 
-    /// Returns the number of committed renewals of a lease.
-    pub fn renewals(&self, lease: u64) -> u64 {
-        self.renewal_counts.get(&lease).copied().unwrap_or(0)
+    /// Invariant 24: a lease lasts its TTL after an acknowledged renewal. `sent_at` is `None` if the lease had ended by then.
+    pub fn on_renewal_acked(&mut self, lease: u64, sent_at: Option<Nanos>) -> Result<()> {
+        let sent_at = sent_at.with_context(|| format!("24: lease {lease} was renewed after its end"))?;
+        ensure!(
+            self.expired_leases.get(&lease).is_none_or(|start| sent_at <= *start),
+            "24: lease {lease} was renewed, but has expired"
+        );
+        self.acked_renewals.insert(lease, sent_at);
+        Ok(())
     }
 
     fn on_tree(&mut self, ctx: &ApplyContext, command: &Command<'_>) -> Result<()> {

@@ -40,6 +40,12 @@ pub struct Args {
     /// Like --cores, with shorter and smaller worlds.
     #[arg(long, group = "scenario")]
     pub edges: bool,
+    /// Run worlds in which many deletions write a range tombstone.
+    #[arg(long, group = "scenario")]
+    pub deletions: bool,
+    /// Run worlds that check the work of each command on a large state.
+    #[arg(long, group = "scenario")]
+    pub long_commands: bool,
     /// Run worlds that damage all members, and limit their memory and their disks.
     #[arg(long, group = "scenario")]
     pub storage: bool,
@@ -100,6 +106,8 @@ impl Args {
             (self.consul, Scenario::Consul),
             (self.cores, Scenario::Cores),
             (self.edges, Scenario::Edges),
+            (self.deletions, Scenario::Deletions),
+            (self.long_commands, Scenario::LongCommands),
             (self.storage, Scenario::Storage),
             (self.outsiders, Scenario::Outsiders),
             (self.first_seconds, Scenario::FirstSeconds),
@@ -159,6 +167,8 @@ fn report_failure(scenario: Scenario, seed: u64, result: &Result<RunResult>) -> 
             Scenario::Consul => " --consul",
             Scenario::Cores => " --cores",
             Scenario::Edges => " --edges",
+            Scenario::Deletions => " --deletions",
+            Scenario::LongCommands => " --long-commands",
             Scenario::Storage => " --storage",
             Scenario::Outsiders => " --outsiders",
             Scenario::FirstSeconds => " --first-seconds",

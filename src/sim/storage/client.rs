@@ -18,20 +18,24 @@ use super::Script;
 use crate::machine::{IoEvent, Process};
 use crate::net::{OwnedNetEvent, address, caller_id};
 
+/// The script's ZooKeeper session.
+pub const SESSION: u64 = 7;
+
 pub fn key_bytes(key: u16) -> Vec<u8> {
     format!("k{key:04}").into()
 }
 
 impl Script<'_> {
     /// Proposes a command, and waits until the leader has applied it. Repeats it if that node restarts.
-    fn submit(&mut self, realm: RealmId, kind: u8, payload: &[u8]) -> Result<()> {
+    pub fn submit(&mut self, realm: RealmId, kind: u8, payload: &[u8]) -> Result<()> {
+        let session = if realm == RealmId::Tree { SESSION } else { 0 };
         loop {
             let node = self.leader()?;
             let process = self.world.machines[node].process.as_mut().expect("the leader is running");
             let (origin, sequence, mut commands) =
                 (process.in_flight[0].origin, process.in_flight[0].next_sequence, Vec::new());
             process.in_flight[0].next_sequence += 1;
-            Envelope { realm: realm as u8, kind, origin, sequence, ..Envelope::default() }
+            Envelope { realm: realm as u8, kind, origin, sequence, session, ..Envelope::default() }
                 .write(payload, &mut commands);
             process.edges[0].to_order.send(EdgeIn::Proposals(Proposals {
                 origin,

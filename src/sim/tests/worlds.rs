@@ -53,3 +53,13 @@ fn clients_at_startup() {
 fn storage() {
     check(Scenario::Storage, 8);
 }
+
+#[test]
+fn deletions() {
+    check(Scenario::Deletions, 10);
+}
+
+#[test]
+fn long_commands() {
+    check(Scenario::LongCommands, 4);
+}

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use quorate_base::{Index, Nanos, NodeId};
 use quorate_journal::pages::Root;
+use quorate_observe::Task;
 use quorate_state::checkpoint::{CorruptionError, DeltaSender};
 use tracing::Span;
 
@@ -17,10 +18,13 @@ use crate::stage::Context;
 const SENDERS_MAX: usize = 8;
 /// Further requests from a peer are ignored while this many of the delta parts that it has requested are not sent yet.
 const PENDING_PARTS_MAX: usize = 64;
+/// The pause after a part is computed from this rate. It is high, because a transfer must outrun the log.
+const SEND_BYTES_PER_SEC: u64 = 1 << 30;
 
 #[derive(Default)]
 pub struct Senders {
     by_peer: BTreeMap<NodeId, Sender>,
+    paused_until: Nanos,
 }
 
 /// Produces the parts of a delta for one peer.
@@ -62,7 +66,10 @@ impl Senders {
 
     /// Runs one step of each transfer. Returns the time of the next poll.
     pub fn poll(&mut self, cx: &mut Context) -> Nanos {
-        let mut deadline = Nanos::MAX;
+        if cx.now < self.paused_until {
+            return self.paused_until;
+        }
+        let (mut deadline, mut sent_bytes) = (Nanos::MAX, 0);
         self.by_peer.retain(|_, sender| cx.now < sender.timeout_at);
         self.for_each(cx, |cx, to, sender| {
             if sender.delta.has_work() {
@@ -70,12 +77,19 @@ impl Senders {
             }
             sender.reads.start_reads(&mut sender.delta, &mut cx.reads);
             while let Some((part, bytes)) = sender.delta.next_part() {
-                cx.config.volume.checkpoints.sent_bytes.add(bytes.len() as u64);
+                sent_bytes += bytes.len() as u64;
                 cx.send_to_order(StorageOut::DeltaPart { to, index: sender.reads.root.index, part, bytes });
             }
             deadline = deadline.min(if sender.delta.has_work() { cx.now } else { sender.timeout_at });
             Ok(())
         });
+        if sent_bytes > 0 {
+            let volume = &cx.config.volume;
+            volume.checkpoints.sent_bytes.add(sent_bytes);
+            volume.pacer.mark(Task::Transfer, cx.now);
+            self.paused_until =
+                cx.now.plus(volume.pacer.pause_after(cx.now, Nanos::for_bytes(sent_bytes, SEND_BYTES_PER_SEC)));
+        }
         deadline
     }
 

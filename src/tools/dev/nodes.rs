@@ -40,6 +40,7 @@ pub struct NodeSpec {
     /// The value of `--cores`, which overrides the number of cores for which the node starts threads.
     core_count: Option<usize>,
     max_connections: Option<usize>,
+    serve_flags: Vec<String>,
     /// The node's disk limit, an equal share of the cluster's total.
     disk_bytes: u64,
     /// The node's memory budget. A limit in the node's configuration file takes precedence.
@@ -131,6 +132,7 @@ pub fn prepare_cluster(dir: &Path, args: &Args) -> Result<Vec<NodeSpec>> {
             cores: cpus[first_core..][..cores_per_node].to_vec(),
             core_count: args.cores,
             max_connections: args.max_connections,
+            serve_flags: args.serve_flags.clone(),
             disk_bytes,
             memory_bytes: args.memory.map_or(memory_share, |size| size.0),
         })
@@ -210,7 +212,7 @@ impl Node {
         let log = log.map_err(|e| path_error(&spec.log, e))?;
         let log_copy = log.try_clone().map_err(|e| path_error(&spec.log, e))?;
         let mut command = Command::new(program);
-        command.arg0("quorate").arg("serve").arg("--config").arg(&spec.config);
+        command.arg0("quorate").arg("serve").arg("--config").arg(&spec.config).args(&spec.serve_flags);
         if let Some(connections) = spec.max_connections {
             command.arg("--max-connections").arg(connections.to_string());
         }

@@ -23,13 +23,13 @@ const SLOW_THRESHOLD: Duration = Duration::from_millis(10);
 const PLAUSIBLE_SYNC_MIN: Duration = Duration::from_micros(4);
 
 /// Returns the data directory, or its nearest existing ancestor.
-fn existing_dir(config: &Config) -> &Path {
+pub fn existing_dir(config: &Config) -> &Path {
     config.data_dir.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("."))
 }
 
 pub fn check_latency(config: &Config, report: &mut Report) {
     let dir = existing_dir(config);
-    let mut latencies = match measure(dir) {
+    let mut latencies = match measure(dir, 1) {
         Ok(latencies) => latencies,
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
             let message = format!("the file system of {} does not support direct writes", dir.display());
@@ -53,10 +53,22 @@ pub fn check_latency(config: &Config, report: &mut Report) {
     } else {
         report.ok("disk", message);
     }
+    if let Ok(mut latencies) = measure(existing_dir(config), 2) {
+        let ratio = latencies.select_nth_unstable(WRITE_COUNT / 2).1.div_duration_f64(median);
+        let remedy =
+            "Each batch makes two writes at once. Use a disk with power-loss protection, which needs no cache flushes.";
+        report.advise(
+            "concurrent writes",
+            format!("beside a second one, a synced write takes {ratio:.1} times as long"),
+            ratio > 1.7,
+            remedy,
+        );
+    }
 }
 
 /// Measures the latency of writes that resemble those of the log: sequential, synced pages in a file that is already filled.
-fn measure(dir: &Path) -> io::Result<Vec<Duration>> {
+/// `writer_count` threads write at once.
+fn measure(dir: &Path, writer_count: usize) -> io::Result<Vec<Duration>> {
     // A server deletes `.new` files at startup, so the file does not leak if this process dies.
     let path = dir.join(format!("doctor-{}.new", std::process::id()));
     let mut options = OpenOptions::new();
@@ -69,7 +81,13 @@ fn measure(dir: &Path) -> io::Result<Vec<Duration>> {
             let started_at = Instant::now();
             file.write_all_at(page.padded(), (index * PAGE) as u64).map(|()| started_at.elapsed())
         };
-        (0..WRITE_COUNT).map(timed_write).collect()
+        std::thread::scope(|scope| {
+            let spawn_writer = |first| {
+                scope.spawn(move || Vec::from_iter((first..WRITE_COUNT).step_by(writer_count).map(timed_write)))
+            };
+            let writers = Vec::from_iter((0..writer_count).map(spawn_writer));
+            writers.into_iter().flat_map(|writer| writer.join().expect("a writer does not panic")).collect()
+        })
     };
     let latencies = time_writes();
     std::fs::remove_file(&path)?;
@@ -110,7 +128,7 @@ mod tests {
     #[test]
     fn measuring_leaves_nothing_behind() {
         let dir = testkit::temp_dir();
-        assert_eq!(measure(dir.path()).unwrap().len(), WRITE_COUNT);
+        assert_eq!(measure(dir.path(), 2).unwrap().len(), WRITE_COUNT);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

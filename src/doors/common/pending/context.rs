@@ -96,10 +96,20 @@ impl<'a> Cx<'a> {
 
     /// Requests a membership change or a leadership transfer from the leader. The result arrives as `ReadResult::MemberChange`.
     pub fn change_members(&mut self, change: MemberChange, token: u64) {
-        let requester = Requester::new(self.conn, token, self.now, Consistency::Linearizable);
-        let tag = self.pending.allocate_read(requester);
-        self.link.read_window.on_read(0);
+        let tag = self.allocate_leader_request(token);
         self.pending.member_changes.push((tag, change));
+    }
+
+    /// Sends one of `kv::lease_requests` to the leader. The result is a `ReadResult::Reply`, which is empty after a timeout. Requires
+    /// feature level 5.
+    pub fn request_lease(&mut self, token: u64, request: Vec<u8>) {
+        let tag = self.allocate_leader_request(token);
+        self.pending.lease_requests.push((tag, request));
+    }
+
+    fn allocate_leader_request(&mut self, token: u64) -> u64 {
+        self.link.read_window.on_read(0);
+        self.pending.allocate_read(Requester::new(self.conn, token, self.now, Consistency::Linearizable))
     }
 
     /// Makes this node start returning its unused disk space.

@@ -150,6 +150,7 @@ impl From<Status> for Rejection {
             Status::NoRootUser => NO_ROOT_USER,
             Status::NoRootRole => NO_ROOT_ROLE,
             Status::Corrupt => CORRUPT,
+            Status::TooManyRecords => rpc_error(code::FAILED_PRECONDITION, Status::TooManyRecords.to_string()),
             Status::TooManyCopies => TOO_MANY_REQUESTS,
             Status::Lost => rpc_error(code::DATA_LOSS, status.to_string()),
             Status::Downgrading => DOWNGRADING,

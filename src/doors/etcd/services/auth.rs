@@ -13,8 +13,8 @@ use quorate_wire::protobuf::put_fields;
 
 use crate::codec::grpc::{RpcResult, TOO_LARGE, TOO_MANY_REQUESTS, code, decode, rpc_error};
 use crate::codec::methods::Method;
+use crate::jobs::{Caller, Job, JobResult};
 use crate::jwt::{Claims, Jwt};
-use crate::passwords::{Caller, Job, JobResult};
 use crate::realm::{TOKEN_LOGIN, auth_command};
 use crate::state::call::Request;
 use crate::state::edge::Etcd;

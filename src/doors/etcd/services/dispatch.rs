@@ -6,7 +6,9 @@ use quorate_door::exchange::ToMover;
 use quorate_door::{Consistency, Cx, WriteHeader};
 use quorate_realms::core;
 use quorate_realms::kv::ReadView;
+use quorate_realms::kv::lease_requests;
 use quorate_realms::kv::ops::{self, Op, PutRef, Query, RangeResult, Record, reply_flag};
+use quorate_realms::machine::STORAGE_LEVEL;
 use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
 use quorate_wire::etcd::{
@@ -21,7 +23,8 @@ use crate::codec::range::{self, RangeOptions};
 use crate::codec::records::Header;
 use crate::codec::{cluster, schema, write};
 use crate::realm::{
-    TOKEN_IGNORED, kv_command, kv_write, malformed_reply, ok_reply, propose, read, request_full_view, request_view,
+    TOKEN_IGNORED, TOKEN_LEASE, kv_command, kv_write, malformed_reply, ok_reply, propose, read, request_full_view,
+    request_view,
 };
 use crate::services::{auth, members, recipes, status};
 use crate::state::call::{Phase, Request};
@@ -101,12 +104,8 @@ impl Session {
                 return Ok(());
             }
             Method::TimeToLive => {
-                // Write an empty command first. The command advances the realm's clock, so the query reports the lease's current
-                // remaining time.
-                let write_sequence = cx.write(&kv_command(ops::RENEW), TOKEN_IGNORED | token, |_| {});
-                let query = lease_query(message, Vec::new()).encode();
-                cx.read_after(RealmId::Kv, write_sequence, token, |out| out.extend_from_slice(&query));
                 self.store_request(stream, message);
+                self.on_remaining_time(cx, stream, &[]);
             }
             Method::Leases => read(cx, Consistency::Linearizable, token, Query::Leases { after: 0 }),
             Method::Watch => {
@@ -294,8 +293,29 @@ impl Session {
         count
     }
 
+    /// Asks the leader for a lease's remaining time, until its `reply` is not empty. Then reads the lease itself.
+    pub(crate) fn on_remaining_time(&mut self, cx: &mut Cx<'_>, stream: u32, reply: &[u8]) {
+        let (token, Some(call)) = (u64::from(stream), self.call(stream)) else { return };
+        cx.user = call.user;
+        if reply.is_empty() && cx.cluster_view().level >= STORAGE_LEVEL {
+            let lease = number_in(&call.message, LeaseTimeToLiveRequest::ID);
+            return cx.request_lease(
+                TOKEN_LEASE | token,
+                [&[lease_requests::TIME_TO_LIVE][..], &lease.to_le_bytes()].concat(),
+            );
+        }
+        let query = lease_query(&call.message, Vec::new());
+        if let Some(remaining_ms) = ok_reply(reply).ok().and_then(|reply| reply.body.first_chunk()) {
+            put_number(&mut call.message, REMAINING_FIELD, u64::from_le_bytes(*remaining_ms).wrapping_add(1));
+            return read(cx, Consistency::Linearizable, token, query);
+        }
+        // All renewals are in the log. An empty command advances the realm's clock, so that the query reports the current time.
+        let write_sequence = cx.write(&kv_command(ops::RENEW), TOKEN_IGNORED | token, |_| {});
+        cx.read_after(RealmId::Kv, write_sequence, token, |out| out.extend_from_slice(&query.encode()));
+    }
+
     /// Continues a call when the read view that it requested arrives.
-    pub(crate) fn on_view(&mut self, cx: &mut Cx<'_>, stream: u32, view: &Arc<ReadView>) -> RpcResult {
+    pub(crate) fn on_view(&mut self, door: &Etcd, cx: &mut Cx<'_>, stream: u32, view: &Arc<ReadView>) -> RpcResult {
         let Some(call) = self.call(stream) else { return Ok(()) };
         if let Phase::RangeScan(scan) = &mut call.phase {
             scan.resume(view)?;
@@ -305,10 +325,10 @@ impl Session {
         }
         let (method, message) = (call.method, std::mem::take(&mut call.message));
         let scan_phase = match method {
-            Method::Hash => Phase::HistoryScan(HistoryScan::hash(view, 0)?.into()),
-            Method::HashKv => {
-                Phase::HistoryScan(HistoryScan::hash(view, decode::<HashKvRequest>(&message)?.revision)?.into())
-            }
+            Method::Hash => Phase::HistoryScan(HistoryScan::hash(view, &door.config, 0)?.into()),
+            Method::HashKv => Phase::HistoryScan(
+                HistoryScan::hash(view, &door.config, decode::<HashKvRequest>(&message)?.revision)?.into(),
+            ),
             Method::Snapshot if self.count_running_snapshots(cx) >= SNAPSHOTS_MAX => return Err(TOO_MANY_REQUESTS),
             Method::Snapshot => Phase::HistoryScan(HistoryScan::snapshot(view, cx).into()),
             _ if method.is_member_change() => {
@@ -377,6 +397,7 @@ impl Session {
         self.respond(cx, stream, |out| {
             header.put(out, reply.revision);
             put_number(out, LeaseTimeToLiveResponse::ID, lease);
+            let remaining_ms = number_in(&request, REMAINING_FIELD).checked_sub(1).unwrap_or(remaining_ms);
             put_number(out, LeaseTimeToLiveResponse::TTL, remaining_ms / 1000);
             put_number(out, LeaseTimeToLiveResponse::GRANTED_TTL, granted_s);
             repeated_field(&request, KEYS_FIELD).for_each(|key| put_field(out, LeaseTimeToLiveResponse::KEYS, key));
@@ -412,6 +433,8 @@ impl Session {
 /// The field number under which `on_lease` collects a lease's keys in the stored request. `LeaseTimeToLiveRequest` does not use
 /// it.
 const KEYS_FIELD: u64 = 15;
+/// Like `KEYS_FIELD`, for the milliseconds that remain on the leader's timer, plus one.
+const REMAINING_FIELD: u64 = 14;
 
 fn lease_query(request: &[u8], start_key: Vec<u8>) -> Query {
     let lease = number_in(request, LeaseTimeToLiveRequest::ID);

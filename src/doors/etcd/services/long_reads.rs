@@ -18,7 +18,7 @@ use crate::codec::methods::Method;
 use crate::codec::records::Header;
 use crate::respond::{JSON_BYTE_COST, STREAMED_JSON};
 use crate::state::call::Phase;
-use crate::state::history_scan::HistoryScan;
+use crate::state::edge::Etcd;
 use crate::state::range_scan::{Pass, RangeScan};
 use crate::state::session::Session;
 
@@ -37,7 +37,7 @@ impl Session {
     }
 
     /// Runs one step of the next ready scan. The scans of a connection are scheduled round-robin.
-    pub(crate) fn step_next_scan(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn step_next_scan(&mut self, door: &Etcd, cx: &mut Cx<'_>) {
         let Some(stream) = self.conn().ready_scans.pop_front() else { return };
         let conn = self.conn();
         let unsent_bytes = conn.server.stream_unsent_bytes(stream) + cx.out_len();
@@ -45,7 +45,7 @@ impl Session {
         let Some(call) = conn.server.call_mut(stream) else { return };
         let mut scan = match std::mem::replace(&mut call.phase, Phase::Pending) {
             Phase::RangeScan(scan) => scan,
-            Phase::HistoryScan(history_scan) => return self.resume_history(cx, stream, history_scan),
+            Phase::HistoryScan(history_scan) => return self.resume_history(door, cx, stream, history_scan),
             _ => return,
         };
         if cx.now.since(scan.started_at) > SCAN_TIMEOUT {
@@ -76,18 +76,7 @@ impl Session {
         }
     }
 
-    fn resume_history(&mut self, cx: &mut Cx<'_>, stream: u32, scan: Box<HistoryScan>) {
-        if let Some(error) = scan.view.error() {
-            self.reject_unreadable(cx, stream, error);
-        } else if !self.can_continue_scan(cx, stream) {
-            self.set_phase(stream, Phase::HistoryScan(scan));
-            self.park(cx, stream);
-        } else if let Some(scan) = self.step_history(cx, stream, *scan) {
-            self.schedule_scan(stream, Phase::HistoryScan(scan.into()));
-        }
-    }
-
-    fn reject_unreadable(&mut self, cx: &mut Cx<'_>, stream: u32, error: &Unreadable) {
+    pub(super) fn reject_unreadable(&mut self, cx: &mut Cx<'_>, stream: u32, error: &Unreadable) {
         let code = if *error == Unreadable::Repairing { code::UNAVAILABLE } else { code::DATA_LOSS };
         let error = error.clone().for_client(cx.cluster_view().live.auth_revision.read() > 0);
         self.reject(cx, stream, &rpc_error(code, error.to_string()));

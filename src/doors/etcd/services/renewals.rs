@@ -2,6 +2,7 @@
 
 use quorate_door::{Cx, Outcome, SessionAccess};
 use quorate_realms::kv::ops;
+use quorate_realms::reply::Reply;
 use quorate_wire::etcd::LeaseKeepAliveResponse;
 use quorate_wire::protobuf::put_number;
 
@@ -14,7 +15,17 @@ use crate::state::session::Session;
 impl RenewalBatcher {
     pub fn on_outcome(&mut self, token: u64, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
         let batch = self.pending_batches.remove(&token).unwrap_or_default();
-        let reply = reply_of(outcome).and_then(|reply| ok_reply(reply).ok());
+        RenewalBatcher::respond(batch, reply_of(outcome).and_then(|reply| ok_reply(reply).ok()), sessions);
+    }
+
+    pub fn on_leader_reply(&mut self, reply: &[u8], sessions: &mut impl SessionAccess<Session>) {
+        match ok_reply(reply) {
+            Ok(reply) => RenewalBatcher::respond(std::mem::take(&mut self.requested_batch), Some(reply), sessions),
+            Err(_) => sessions.with_door_context(|cx| self.propose(cx)),
+        }
+    }
+
+    fn respond(batch: Vec<Renewal>, reply: Option<Reply<'_>>, sessions: &mut impl SessionAccess<Session>) {
         let mut ttls = reply.map_or(&[][..], |reply| reply.body.as_chunks::<8>().0).iter();
         for Renewal { lease, conn, stream, .. } in batch {
             let ttl_s = ttls.next().map(|ttl_s| u64::from_le_bytes(*ttl_s));

@@ -7,7 +7,7 @@ use quorate_base::{MemberChange, Nanos};
 
 use crate::codec::methods::Method;
 use crate::codec::range::RangeOptions;
-use crate::passwords::Job;
+use crate::jobs::Job;
 use crate::state::history_scan::HistoryScan;
 use crate::state::range_scan::RangeScan;
 use crate::state::recipe::{OrphanedKey, Recipe};

@@ -8,8 +8,8 @@ use quorate_door::ConnectionCounts;
 use quorate_door::watch::Watches;
 
 use crate::config::Config;
+use crate::jobs::JobQueue;
 use crate::metrics::EdgeMetrics;
-use crate::passwords::PasswordWorker;
 use crate::state::recipe::{OrphanedKey, PendingKey};
 use crate::state::relays::Relays;
 use crate::state::renewals::RenewalBatcher;
@@ -24,7 +24,7 @@ pub struct Etcd {
     pub(crate) v2_waiters: V2Waiters,
     pub(crate) renewals: RenewalBatcher,
     pub(crate) tokens: TokenCache,
-    pub(crate) passwords: Arc<PasswordWorker>,
+    pub(crate) passwords: Arc<JobQueue>,
     /// Pending writes of lock and election keys, by id.
     pub(crate) pending_keys: BTreeMap<u32, PendingKey>,
     pub(crate) last_pending_key_id: u32,
@@ -44,7 +44,7 @@ impl Etcd {
         edge_index: u8,
         config: Arc<Config>,
         connection_counts: Arc<ConnectionCounts>,
-        passwords: Arc<PasswordWorker>,
+        passwords: Arc<JobQueue>,
     ) -> Etcd {
         Etcd {
             edge_index,

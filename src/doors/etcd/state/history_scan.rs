@@ -1,36 +1,137 @@
 //! The state of a `Hash`, `HashKV` or `Snapshot` call in progress. `services::maintenance` advances it.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use quorate_bolt::records::{self, Pair, Stored};
-use quorate_bolt::{HashKv, LayoutPlanner, Writer};
+use quorate_bolt::records::{self, Change, Pair, Revision, Stored};
+use quorate_bolt::{HashKv, HashStep, LayoutPlanner, Writer};
 use quorate_door::Cx;
-use quorate_realms::kv::ops::Permission;
-use quorate_realms::kv::{HistoryCursor, ReadView};
+use quorate_realms::kv::ops::{Permission, Record};
+use quorate_realms::kv::{HistoryCursor, KeyChange, ReadView, UnorderedCursor};
 use quorate_wire::etcd::{self, Lease, Role, User, UserAddOptions};
 
 use crate::codec::cluster;
 use crate::codec::grpc::RpcResult;
-use crate::config::cluster_version;
+use crate::config::{Config, cluster_version};
+use crate::jobs::Job;
+
+/// The maximum number of key changes that a scan of the history visits in one turn. A change with a large value counts as
+/// several.
+const CHANGES_PER_TURN: usize = 1_000;
+/// One job of the worker has this many steps of a hash, which cover about a megabyte.
+const HASH_STEPS_PER_JOB: usize = 4;
+/// A job of a snapshot ends when it has this much output.
+const OUTPUT_BYTES_MAX: usize = 512 << 10;
 
 /// A walk over the retained history of all keys, which computes a hash or writes a snapshot file.
 pub struct HistoryScan {
     pub view: Arc<ReadView>,
-    pub cursor: HistoryCursor,
-    pub pass: HistoryPass,
+    /// A `Job::Scan`. The edge and the worker use it in turns.
+    pub job: Arc<Job>,
+    pub memory_bytes: usize,
 }
 
+/// Computes etcd's `HashKV` of a read view.
+pub struct ViewHasher {
+    hash: HashKv,
+    revision: u64,
+    /// `None` between two passes over the view.
+    cursor: Option<UnorderedCursor>,
+}
+
+impl ViewHasher {
+    pub fn new(view: &ReadView, revision: u64, memory_bytes_max: usize) -> ViewHasher {
+        let hash = HashKv::new(compact_revision(view), revision, memory_bytes_max);
+        ViewHasher { hash, revision, cursor: Some(UnorderedCursor::default()) }
+    }
+
+    /// Does a bounded amount of work, and returns the hash once it is complete.
+    pub fn step(&mut self, view: &ReadView) -> Option<u32> {
+        if self.cursor.is_some() {
+            let add = |number, change: &KeyChange<'_>| {
+                self.hash.add(&to_bolt_change(change), number, change.is_current_at(self.revision))
+            };
+            self.cursor.take_if(|cursor| view.walk_unordered(cursor, add));
+            return None;
+        }
+        match self.hash.combine() {
+            HashStep::Pending => {}
+            HashStep::NextPass => self.cursor = Some(UnorderedCursor::default()),
+            HashStep::Done(hash) => return Some(hash),
+        }
+        None
+    }
+}
+
+#[derive(Default)]
 pub enum HistoryPass {
-    /// The only walk of a hash. The fields are the hash so far and the revision up to which changes are hashed.
-    Hash(HashKv, u64),
+    Hash(Box<ViewHasher>),
+    Hashed {
+        hash: u32,
+        revision: u64,
+    },
     /// The first walk of a snapshot computes the file's layout.
     Plan(Box<SnapshotExport>, Box<LayoutPlanner>),
     /// The second walk writes the file.
     Write(Box<SnapshotExport>, Box<Writer>),
+    Written(Box<SnapshotExport>, Box<Writer>),
+    #[default]
+    Ended,
+}
+
+impl HistoryPass {
+    pub fn memory_bytes(&self) -> usize {
+        match self {
+            HistoryPass::Hash(hasher) => hasher.hash.memory_bytes(),
+            HistoryPass::Plan(export, _) | HistoryPass::Write(export, _) => export.cursor.memory_bytes(),
+            _ => 0,
+        }
+    }
+
+    /// Processes the next part of the view. This may read from the disk with blocking calls.
+    pub fn step(&mut self, view: &ReadView) {
+        let slice_count = match self {
+            HistoryPass::Hash(_) => HASH_STEPS_PER_JOB,
+            _ => CHANGES_PER_TURN / view.visit_budget(CHANGES_PER_TURN),
+        };
+        for _ in 0..slice_count {
+            *self = std::mem::take(self).after_slice(view);
+        }
+    }
+
+    fn after_slice(self, view: &ReadView) -> HistoryPass {
+        match self {
+            HistoryPass::Hash(mut hasher) => match hasher.step(view) {
+                Some(hash) => HistoryPass::Hashed { hash, revision: hasher.revision },
+                None => HistoryPass::Hash(hasher),
+            },
+            HistoryPass::Plan(mut export, mut planner) => {
+                if !plan_slice(view, &mut export.cursor, &mut planner) {
+                    return HistoryPass::Plan(export, planner);
+                }
+                plan_buckets(&mut planner, &export.trailing_buckets);
+                export.cursor.rewind();
+                let layout = planner.finish();
+                export.remaining_bytes = layout.length();
+                let mut writer = Box::new(Writer::new(layout));
+                write_buckets(&mut writer, &std::mem::take(&mut export.leading_buckets));
+                writer.begin_bucket(records::KEY);
+                HistoryPass::Write(export, writer)
+            }
+            HistoryPass::Write(mut export, mut writer) => {
+                if writer.output().len() >= OUTPUT_BYTES_MAX || !write_slice(view, &mut export.cursor, &mut writer) {
+                    return HistoryPass::Write(export, writer);
+                }
+                write_buckets(&mut writer, &export.trailing_buckets);
+                HistoryPass::Written(export, writer)
+            }
+            finished => finished,
+        }
+    }
 }
 
 /// The state of a snapshot that is being sent, including the bbolt buckets that come before and after its key bucket.
 pub struct SnapshotExport {
+    cursor: HistoryCursor,
     pub leading_buckets: Vec<(&'static str, Vec<Pair>)>,
     pub trailing_buckets: Vec<(&'static str, Vec<Pair>)>,
     /// The number of bytes of the file that are still to be sent. `HistoryPass::Plan` computes it.
@@ -39,11 +140,20 @@ pub struct SnapshotExport {
 }
 
 impl HistoryScan {
+    fn new(view: &Arc<ReadView>, pass: HistoryPass) -> HistoryScan {
+        HistoryScan { view: view.clone(), job: Arc::new(Job::Scan(view.clone(), Mutex::new(pass))), memory_bytes: 0 }
+    }
+
+    pub fn pass(&self) -> MutexGuard<'_, HistoryPass> {
+        let Job::Scan(_, pass) = &*self.job else { unreachable!("`new` has made the job") };
+        pass.lock().expect("the lock is not poisoned")
+    }
+
     /// Starts a hash of all keys at `revision`, or at the current revision if it is 0.
-    pub fn hash(view: &Arc<ReadView>, revision: u64) -> RpcResult<HistoryScan> {
+    pub fn hash(view: &Arc<ReadView>, config: &Config, revision: u64) -> RpcResult<HistoryScan> {
         let revision = view.resolve_revision(revision)?;
-        let pass = HistoryPass::Hash(HashKv::new(compact_revision(view), revision), revision);
-        Ok(HistoryScan { view: view.clone(), cursor: HistoryCursor::default(), pass })
+        let pass = HistoryPass::Hash(ViewHasher::new(view, revision, config.hash_bytes_max).into());
+        Ok(HistoryScan::new(view, pass))
     }
 
     pub fn snapshot(view: &Arc<ReadView>, cx: &Cx<'_>) -> HistoryScan {
@@ -51,11 +161,52 @@ impl HistoryScan {
         plan_buckets(&mut plan, &export.leading_buckets);
         plan.begin_bucket(records::KEY);
         let pass = HistoryPass::Plan(Box::new(export), Box::new(plan));
-        HistoryScan { view: view.clone(), cursor: HistoryCursor::default(), pass }
+        HistoryScan::new(view, pass)
     }
 }
 
-pub fn plan_buckets(plan: &mut LayoutPlanner, buckets: &[(&'static str, Vec<Pair>)]) {
+fn to_bolt_change<'a>(key_change: &KeyChange<'a>) -> Change<'a> {
+    let (main, sub) = (key_change.revision.0, u64::from(key_change.revision.1));
+    let revision = Revision { main, sub };
+    let Record { key, value, create_revision, version, lease, .. } = key_change.record;
+    if key_change.is_deletion {
+        return Change { revision, is_deletion: true, key, ..Change::default() };
+    }
+    Change { revision, is_deletion: false, key, create_revision, mod_revision: main, version, value, lease }
+}
+
+/// Adds one slice of the history to a snapshot's layout. Returns true after the last slice.
+fn plan_slice(view: &ReadView, cursor: &mut HistoryCursor, planner: &mut LayoutPlanner) -> bool {
+    let mut key = Vec::new();
+    view.walk(cursor, &mut view.visit_budget(CHANGES_PER_TURN), |key_change| {
+        let change = to_bolt_change(key_change);
+        key.clear();
+        change.put_key(&mut key);
+        planner.put(&key, change.value_len());
+    })
+}
+
+/// Writes one slice of the history to a snapshot. Returns true after the last slice.
+fn write_slice(view: &ReadView, cursor: &mut HistoryCursor, writer: &mut Writer) -> bool {
+    let (mut key, mut value) = (Vec::new(), Vec::new());
+    view.walk(cursor, &mut view.visit_budget(CHANGES_PER_TURN), |key_change| {
+        let change = to_bolt_change(key_change);
+        key.clear();
+        value.clear();
+        change.put_key(&mut key);
+        change.put_value(&mut value);
+        writer.put(&key, &value);
+    })
+}
+
+fn write_buckets(writer: &mut Writer, buckets: &[(&'static str, Vec<Pair>)]) {
+    for (name, pairs) in buckets {
+        writer.begin_bucket(name);
+        pairs.iter().for_each(|(key, value)| writer.put(key, value));
+    }
+}
+
+fn plan_buckets(plan: &mut LayoutPlanner, buckets: &[(&'static str, Vec<Pair>)]) {
     for (name, pairs) in buckets {
         plan.begin_bucket(name);
         pairs.iter().for_each(|(key, value)| plan.put(key, value.len()));
@@ -95,6 +246,7 @@ impl SnapshotExport {
         let mut members = cluster::members_bucket(cluster_view);
         members.sort();
         SnapshotExport {
+            cursor: HistoryCursor::default(),
             leading_buckets: vec![
                 (records::ALARM, Vec::new()),
                 (records::AUTH, settings.encode()),

@@ -1,19 +1,22 @@
-//! Batches lease renewals and replicates them through the log.
+//! Batches lease renewals, and sends them to the leader's timers.
 //!
-//! Because renewals are in the log, every later leader knows each acknowledged renewal, and a deposed leader cannot acknowledge a
-//! renewal. The edge collects renewals for a short interval and proposes them together. An idle edge proposes a renewal
-//! immediately.
+//! One request is in flight at a time. If it fails, its renewals go through the log. Later renewals then follow them there, because
+//! the responses must keep their order.
 
 use std::collections::BTreeMap;
 
 use quorate_base::{ConnId, Nanos};
 use quorate_door::Cx;
-use quorate_realms::kv::ops;
+use quorate_realms::kv::{lease_requests, ops};
+use quorate_realms::machine::STORAGE_LEVEL;
 
-use crate::realm::kv_command;
+use crate::realm::{TOKEN_LEASE, kv_command};
 
-/// The minimum interval between two proposals.
-const BATCH_INTERVAL: Nanos = Nanos(40_000_000);
+/// While a command is in flight, the next one follows after this time. A renewal that is in the log prevents the expiry, even if
+/// the apply stage is slow.
+const COMMAND_INTERVAL: Nanos = Nanos(100_000_000);
+/// A backlog of this many renewals goes through the log, which takes several batches at once.
+const BACKLOG_MAX: usize = 16 * BATCH_MAX;
 /// The maximum number of renewals in one command. It is limited because one turn writes the responses to all of them.
 const BATCH_MAX: usize = 1024;
 
@@ -28,11 +31,19 @@ pub struct Renewal {
 #[derive(Debug, Default)]
 pub struct RenewalBatcher {
     pub next_batch: Vec<Renewal>,
+    /// The renewals of the request that is in flight.
+    pub requested_batch: Vec<Renewal>,
     /// The renewals of each in-flight command, by token.
     pub pending_batches: BTreeMap<u64, Vec<Renewal>>,
     last_token: u32,
     /// The earliest time for the next command.
     next_flush_at: Nanos,
+}
+
+fn encode(batch: &[Renewal], out: &mut Vec<u8>) {
+    for renewal in batch {
+        out.extend_from_slice([renewal.lease, renewal.user.into()].map(u64::to_le_bytes).as_flattened());
+    }
 }
 
 impl RenewalBatcher {
@@ -46,22 +57,35 @@ impl RenewalBatcher {
         self.next_batch.extend(self.pending_batches.remove(&token).unwrap_or_default());
     }
 
-    /// The time at which the next command is due.
+    /// The time at which the next batch is due.
     pub fn deadline(&self) -> Nanos {
-        if self.next_batch.is_empty() { Nanos::MAX } else { self.next_flush_at }
+        match self.pending_batches.is_empty() {
+            _ if self.next_batch.is_empty() || !self.requested_batch.is_empty() => Nanos::MAX,
+            true => Nanos(0),
+            false => self.next_flush_at,
+        }
     }
 
     pub fn flush(&mut self, cx: &mut Cx<'_>) {
-        for batch in std::mem::take(&mut self.next_batch).chunks(BATCH_MAX) {
+        if cx.cluster_view().level < STORAGE_LEVEL
+            || !self.pending_batches.is_empty()
+            || self.next_batch.len() > BACKLOG_MAX
+        {
+            return self.propose(cx);
+        }
+        self.requested_batch.extend(self.next_batch.drain(..self.next_batch.len().min(BATCH_MAX)));
+        let mut request = vec![lease_requests::RENEW];
+        encode(&self.requested_batch, &mut request);
+        cx.request_lease(TOKEN_LEASE, request);
+    }
+
+    /// Sends all waiting renewals through the log.
+    pub fn propose(&mut self, cx: &mut Cx<'_>) {
+        for batch in [&mut self.requested_batch, &mut self.next_batch].map(std::mem::take).concat().chunks(BATCH_MAX) {
             self.last_token = self.last_token.wrapping_add(1);
-            cx.write(&kv_command(ops::RENEW), self.last_token.into(), |out| {
-                for Renewal { lease, user, .. } in batch {
-                    out.extend_from_slice(&lease.to_le_bytes());
-                    out.extend_from_slice(&u64::from(*user).to_le_bytes());
-                }
-            });
+            cx.write(&kv_command(ops::RENEW), self.last_token.into(), |out| encode(batch, out));
             self.pending_batches.insert(self.last_token.into(), batch.to_vec());
         }
-        self.next_flush_at = cx.now.plus(BATCH_INTERVAL);
+        self.next_flush_at = cx.now.plus(COMMAND_INTERVAL);
     }
 }

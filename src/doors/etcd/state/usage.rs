@@ -55,7 +55,7 @@ fn call_memory(call: &Call) -> MemoryUsage {
         + call.pending_renewals as usize * 2 * size_of::<Renewal>();
     match &call.phase {
         Phase::RangeScan(scan) => MemoryUsage { input, output: scan.memory_bytes() },
-        Phase::HistoryScan(scan) => MemoryUsage { input, output: SCAN_BYTES + scan.cursor.memory_bytes() },
+        Phase::HistoryScan(scan) => MemoryUsage { input, output: SCAN_BYTES + scan.memory_bytes },
         // A lock or election call holds its name, and up to three keys that begin with that name.
         Phase::Recipe(recipe) => MemoryUsage {
             input: input + size_of::<Recipe>() + 4 * recipe.name.len() + recipe.value.len(),

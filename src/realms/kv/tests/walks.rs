@@ -29,6 +29,18 @@ pub fn check_walk(kv: &Kv, model: &Model) {
         assert_eq!(sort_by_revision(records), sort_by_revision(expected.clone()));
         cursor.rewind();
     }
+    let describe = |change: &KeyChange<'_>| {
+        let record = to_model_record(change.record);
+        let put = (record.version > 0).then_some((change.revision, change.replaced_at));
+        (record, put)
+    };
+    let (mut ordered, mut unordered, mut unordered_cursor) = (Vec::new(), Vec::new(), UnorderedCursor::default());
+    while !view.walk(&mut cursor, &mut 7, |change| ordered.push(describe(change))) {}
+    while !view.walk_unordered(&mut unordered_cursor, |number, change| {
+        unordered.push(((number, change.revision.1), describe(change)))
+    }) {}
+    unordered.sort_by_key(|(position, _)| *position);
+    assert_eq!(Vec::from_iter(unordered.into_iter().map(|(_, change)| change)), ordered);
 }
 
 fn write(kv: &mut Kv, keys: impl Iterator<Item = u32>, value_bytes: usize) {

@@ -189,7 +189,7 @@ fn zk_door(origin: Origin, config: &Arc<zk::Config>, stats: &Arc<zk::ServerStats
     door
 }
 
-fn etcd_door(options: Options, core: &CoreStages, passwords: Arc<etcd::PasswordWorker>) -> etcd::Etcd {
+fn etcd_door(options: Options, core: &CoreStages, passwords: Arc<etcd::JobQueue>) -> etcd::Etcd {
     let mut config =
         etcd::Config { has_v2: true, progress_interval: Nanos::from_millis(5000), ..etcd::Config::default() };
     if options.has(ALTERNATIVE_MODES) {

@@ -1,5 +1,5 @@
-//! The task queue of the password thread. Hashing a password is slow by design, so it must not run on an edge. The same thread
-//! renders the metrics page.
+//! The job queue of a worker thread. One thread hashes passwords, which is slow by design, and renders the metrics page. Another one
+//! scans the history, and may wait for the disk.
 //!
 //! Scheduling is round-robin across client addresses, and across the connections of one address. The queue holds only weak
 //! references to jobs, so ending a call cancels its queued job.
@@ -12,8 +12,10 @@ use std::sync::{Arc, Condvar, Mutex, OnceLock, Weak};
 
 use quorate_base::ConnId;
 use quorate_observe::MetricsWriter;
+use quorate_realms::kv::ReadView;
 
 use crate::metrics::Scrape;
+use crate::state::history_scan::HistoryPass;
 
 /// The call that waits for a job.
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +63,6 @@ impl TaskQueues {
     }
 }
 
-#[derive(Debug)]
 pub enum Job {
     /// Hashes a new password.
     Hash { password: Vec<u8> },
@@ -69,6 +70,8 @@ pub enum Job {
     Verify { password: Vec<u8>, hash: Vec<u8> },
     /// Renders the metrics page.
     RenderMetrics(Box<Scrape>),
+    /// Runs one step of a hash or a snapshot.
+    Scan(Arc<ReadView>, Mutex<HistoryPass>),
 }
 
 /// Writes the node-wide metrics, which a single edge cannot access.
@@ -78,8 +81,8 @@ pub type MetricsCallback = Box<dyn Fn(&mut MetricsWriter, &Scrape) + Send + Sync
 /// password was wrong.
 pub type JobResult = Option<Vec<u8>>;
 
-/// The queues between a node's edges and its password thread.
-pub struct PasswordWorker {
+/// The queues between a node's edges and one worker thread.
+pub struct JobQueue {
     /// The bcrypt cost. Each increment doubles the time that hashing a password takes.
     cost: u32,
     tasks: Mutex<TaskQueues>,
@@ -99,9 +102,15 @@ struct Completions {
 const JOBS_PER_ADDRESS_MAX: usize = 1000;
 const JOBS_PER_CONNECTION_MAX: usize = 64;
 
-impl PasswordWorker {
-    pub fn new(cost: u32, edge_count: usize) -> PasswordWorker {
-        PasswordWorker {
+impl std::fmt::Debug for JobQueue {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("JobQueue")
+    }
+}
+
+impl JobQueue {
+    pub fn new(cost: u32, edge_count: usize) -> JobQueue {
+        JobQueue {
             cost,
             tasks: Mutex::default(),
             task_ready: Condvar::new(),
@@ -169,6 +178,10 @@ impl PasswordWorker {
             Job::Verify { password, hash } => {
                 let hash_text = std::str::from_utf8(hash).unwrap_or_default();
                 bcrypt::verify(password, hash_text).unwrap_or(false).then(|| hash.clone())
+            }
+            Job::Scan(view, pass) => {
+                pass.lock().expect("the lock is not poisoned").step(view);
+                None
             }
             Job::RenderMetrics(scrape) => {
                 let mut writer = MetricsWriter::default();

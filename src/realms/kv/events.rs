@@ -1,0 +1,219 @@
+//! Reads the events of past revisions for watches.
+
+use quorate_state::table::ScanRange;
+
+use super::ops::{ArchivedHistoryQuery, PREV_KV, in_range, reply_flag};
+use super::read::RESPONSE_BYTES_MAX;
+use super::store::Store;
+use super::tombstones::{Tombstone, scan_range};
+use super::version::{Change, Version, write_deletion};
+use super::{Kv, WatchDetail};
+use crate::reply::{self, Status};
+
+const BOOKMARK_BYTES_MAX: usize = 128 << 10;
+
+/// The places at which scans of a tombstone's keys have stopped. A watch knows only how many events it has passed, and without a
+/// bookmark its next query would have to count them again. Bookmarks are not replicated.
+#[derive(Default)]
+pub struct Bookmarks {
+    /// Each key with the number of deleted keys below it, in order.
+    entries: Vec<(u64, Vec<u8>)>,
+}
+
+impl Bookmarks {
+    /// The last bookmark that skips no event from number `position` on whose key is at least `from`.
+    fn find(&self, position: u64, from: &[u8]) -> Option<(u64, Vec<u8>)> {
+        self.entries[..self.entries.partition_point(|(count, key)| *count <= position || **key <= *from)]
+            .last()
+            .cloned()
+    }
+
+    fn insert(&mut self, bookmark: (u64, Vec<u8>)) {
+        if self.entries.iter().map(|entry| size_of_val(entry) + entry.1.len()).sum::<usize>() > BOOKMARK_BYTES_MAX {
+            self.entries = self.entries.drain(..).rev().step_by(2).rev().collect();
+        }
+        if let Err(index) = self.entries.binary_search(&bookmark) {
+            self.entries.insert(index, bookmark);
+        }
+    }
+}
+
+impl Tombstone {
+    /// Where a query that has passed `position` events of this tombstone begins its scan. Returns `None` if it watches other keys.
+    pub(super) fn resume_point(&self, request: &ArchivedHistoryQuery, position: u64) -> Option<(u64, Vec<u8>)> {
+        let is_watched = match &request.end[..] {
+            [] => self.overlaps(ScanRange {
+                from: &request.key,
+                end: Some(&[&request.key[..], &[0]].concat()),
+                reverse: false,
+            }),
+            end => self.overlaps(scan_range((&request.key, end))),
+        };
+        let bookmarks = self.bookmarks.lock().expect("no holder of this lock can panic");
+        is_watched.then(|| bookmarks.find(position, &request.key).unwrap_or_else(|| (0, self.start.to_vec())))
+    }
+}
+
+impl Store {
+    /// Returns the number of the change that holds an event. For a tombstone, also returns the number of its earlier events.
+    pub(super) fn find_event(&self, revision: u64, sub_revision: u32) -> (u64, u64) {
+        let first_change = self.first_change_at(revision);
+        let mut number = first_change + u64::from(sub_revision);
+        for tombstone in self
+            .tombstones
+            .iter()
+            .filter(|tombstone| tombstone.revision == revision && tombstone.change >= first_change)
+        {
+            match number.checked_sub(tombstone.change) {
+                Some(position) if position < tombstone.key_count => return (tombstone.change, position),
+                Some(_) => number -= tombstone.key_count - 1,
+                None => break,
+            }
+        }
+        (number, 0)
+    }
+}
+
+/// The reply to a history query.
+struct EventWriter<'a> {
+    store: &'a Store,
+    request: &'a ArchivedHistoryQuery,
+    out: &'a mut Vec<u8>,
+    len_limit: usize,
+    /// The current event group: its revision, its offset in `out` and its number of events.
+    group: Option<(u64, usize, u32)>,
+}
+
+impl EventWriter<'_> {
+    /// Completes an event whose record has been written.
+    fn end_event(&mut self, key: &[u8], previous: Option<Version<'_>>) {
+        let Some((revision, _, event_count)) = &mut self.group else { return };
+        *event_count += 1;
+        if self.request.flags.to_native() & PREV_KV != 0
+            && *revision > self.store.compact_revision
+            && let Some(previous) = previous
+            && let Some(previous) = match previous.mod_revision() == *revision {
+                true => self.store.get_at(key, *revision - 1), // The key changed twice in this revision.
+                false => Some(previous),
+            }
+        {
+            previous.write_record(key, true, PREV_KV, self.out);
+        }
+    }
+
+    fn write_change(&mut self, number: u64, change: &Change<'_>) {
+        if change.is_tombstone || !in_range(change.key, &self.request.key, &self.request.end) {
+            return;
+        }
+        if change.is_deletion {
+            write_deletion(change.key, change.revision, self.out);
+        } else {
+            let Some(version) = self.store.version_written_by(number, change) else { return };
+            version.write_record(change.key, true, 0, self.out);
+        }
+        self.end_event(change.key, change.previous());
+    }
+
+    /// Writes a tombstone's events from number `first` on. Returns the number of the first event that is left for the next query.
+    fn write_deletions(&mut self, tombstone: &Tombstone, first: u64, visits: &mut usize) -> u64 {
+        let (store, request, mut full_at_key) = (self.store, self.request, None);
+        let Some((mut position, from)) = tombstone.resume_point(request, first) else { return tombstone.key_count };
+        let next_key = store.scan_deleted(tombstone, &from, visits, |key, version| {
+            if self.out.len() >= self.len_limit {
+                full_at_key = Some(key.to_vec());
+                return false;
+            }
+            let is_watched = in_range(key, &request.key, &request.end);
+            if is_watched && position >= first {
+                write_deletion(key, tombstone.revision, self.out);
+                self.end_event(key, Some(version));
+            }
+            position += 1;
+            is_watched || *key < request.key[..]
+        });
+        let Some(next_key) = full_at_key.or(next_key) else { return tombstone.key_count };
+        // An unreadable page appears empty, which would falsify the count.
+        if !quorate_state::loss::has_failed() {
+            tombstone.bookmarks.lock().expect("no holder of this lock can panic").insert((position, next_key));
+        }
+        position.max(first)
+    }
+
+    /// Fills in the header of the current group, or removes the group if it has no events.
+    fn close_group(&mut self) {
+        match self.group.take() {
+            Some((_, offset, 0)) => self.out.truncate(offset),
+            Some((revision, offset, events)) => super::write::close_group(revision, offset, events, self.out),
+            None => {}
+        }
+    }
+
+    /// Writes the events from this position on. Returns the position of the next event, unless the reply has all of them.
+    fn write_from(&mut self, start_revision: u64, mut sub_revision: u32, visits: &mut usize) -> Option<(u64, u32)> {
+        let (store, initial_budget) = (self.store, *visits);
+        let (first_change, mut passed_events) = store.find_event(start_revision, sub_revision);
+        // Later revisions belong to an unfinished command.
+        for (number, change) in store.changes(first_change).take_while(|(_, change)| change.revision <= store.revision)
+        {
+            if self.group.is_none_or(|(revision, ..)| revision != change.revision) {
+                self.close_group();
+                self.group = Some((change.revision, self.out.len(), 0));
+                self.out.extend_from_slice(&[0; 16]);
+            }
+            if !store.should_yield(*visits, initial_budget) && self.out.len() < self.len_limit {
+                *visits -= 1;
+                let Some(tombstone) = store.tombstones.get(number) else {
+                    self.write_change(number, &change);
+                    sub_revision = sub_revision.saturating_add(1);
+                    continue;
+                };
+                let next_event = self.write_deletions(tombstone, passed_events, visits);
+                sub_revision = sub_revision.saturating_add((next_event - std::mem::take(&mut passed_events)) as u32);
+                if next_event >= tombstone.key_count {
+                    continue;
+                }
+            }
+            // Stop between two revisions, unless the first revision alone is too large for one reply.
+            if change.revision == start_revision {
+                return Some((start_revision, sub_revision));
+            }
+            self.group.take().into_iter().for_each(|(_, offset, _)| self.out.truncate(offset));
+            return Some((change.revision, 0));
+        }
+        None
+    }
+}
+
+impl Kv {
+    pub(super) fn query_history(
+        &self,
+        request: &ArchivedHistoryQuery,
+        visits: &mut usize,
+        out: &mut Vec<u8>,
+    ) -> Result<(), Status> {
+        let (start_revision, sub_revision) = (request.revision.to_native(), request.sub_revision.to_native());
+        let with_previous = request.flags.to_native() & PREV_KV != 0;
+        let detail = if with_previous { WatchDetail::WithPrevious } else { WatchDetail::Changes };
+        self.watch_detail.set(self.watch_detail.get().max(detail));
+        let start_revision = if start_revision == 0 { self.store.revision + 1 } else { start_revision };
+        if start_revision < self.store.compact_revision {
+            return Err(Status::Compacted);
+        }
+        if start_revision > self.store.revision + 1 {
+            return Err(Status::FutureRevision);
+        }
+        let start = reply::begin(out);
+        out.extend_from_slice(&[0; 16]);
+        let mut writer =
+            EventWriter { store: &self.store, request, out, len_limit: start + RESPONSE_BYTES_MAX, group: None };
+        let next_position = writer.write_from(start_revision, sub_revision, visits);
+        writer.close_group();
+        let (is_partial, next_position) =
+            (next_position.is_some(), next_position.unwrap_or((self.store.revision + 1, 0)));
+        let body_offset = start + reply::HEADER_BYTES;
+        out[body_offset..body_offset + 8].copy_from_slice(&next_position.0.to_le_bytes());
+        out[body_offset + 8..body_offset + 12].copy_from_slice(&next_position.1.to_le_bytes());
+        reply::finish(out, start, Status::Ok, u16::from(is_partial) * reply_flag::PARTIAL, self.store.revision);
+        Ok(())
+    }
+}

@@ -1,0 +1,150 @@
+//! Worlds that check the work of each command (`--long-commands`). The script fills one realm with far more records than
+//! `--max-atomic-records`, and then sends the commands that affect all of them.
+
+use anyhow::{Result, ensure};
+use quorate_base::{NodeId, Rng, work};
+use quorate_realms::catalog::ops::Verb;
+use quorate_realms::catalog::records::Entry;
+use quorate_realms::kv::ops::{
+    self, Compare, CompareOp, Delete, Grant, Node, Op, Put, Range, Sort, Step, Target, Txn, Write,
+};
+use quorate_realms::tree::ops::{kind, op};
+use quorate_realms::{WorkLimits, catalog, tree, v2};
+use quorate_state::RealmId;
+use quorate_storage::CheckpointLimits;
+
+use super::Script;
+use super::client::SESSION;
+use crate::world::World;
+use crate::zk_session::{create_record, path_and_int_record};
+
+const ATOMIC_RECORDS_MAX: u32 = 200;
+const COMMAND_WORK_MAX: usize = 4 * work::TURN_BUDGET;
+/// The state consists of this many groups, and one command writes each group.
+const GROUP_COUNT: u32 = 500;
+const GROUP_RECORDS: u32 = 50;
+
+fn group_keys(group: u32) -> impl Iterator<Item = Vec<u8>> {
+    (0..GROUP_RECORDS).map(move |number| format!("/d/{group:03}-{number}").into())
+}
+
+impl World {
+    pub fn with_work_limit(seed: u64) -> World {
+        let mut swarm = World::with_storage_limits(seed).swarm;
+        swarm.work_limits = Some(WorkLimits { atomic_records_max: ATOMIC_RECORDS_MAX, ..WorkLimits::default() });
+        swarm.checkpoints = CheckpointLimits::default(); // With evicted leaves, a turn may end before it has done its work.
+        World::from_swarm(seed, swarm, Rng::new(seed))
+    }
+
+    /// Invariant 48: under a limit, the work of a command does not depend on the size of the state.
+    pub(crate) fn check_command_work(&mut self, node: NodeId) {
+        let (Some(limits), Some(process)) = (self.swarm.work_limits, &self.machines[node].process) else { return };
+        self.stats.tombstones = self.stats.tombstones.max(process.core.apply.machine().kv().tombstone_count() as u64);
+        if limits.atomic_records_max > 0 && process.core.apply.longest_command_work() > COMMAND_WORK_MAX {
+            self.fail(format!("48: a command on node {node} takes more than {COMMAND_WORK_MAX} units of work"));
+        }
+    }
+}
+
+impl Script<'_> {
+    pub fn send_long_commands(&mut self) -> Result<()> {
+        self.await_all("the limit is set", |process| {
+            process.core.apply.machine().core().limits.atomic_records_max > 0
+        })?;
+        match self.world.seed % 4 {
+            0 => self.send_kv_commands(),
+            1 => self.send_tree_commands(),
+            2 => self.send_catalog_commands(),
+            _ => self.send_v2_commands(),
+        }
+    }
+
+    fn check_state_size(&mut self, record_count: u32) -> Result<()> {
+        let leader = self.leader()?;
+        let bytes = self.process(leader).core.apply.machine().resident_bytes();
+        ensure!(bytes > 30 * u64::from(record_count), "48: the script has written only {bytes} bytes");
+        Ok(())
+    }
+
+    fn send_kv_commands(&mut self) -> Result<()> {
+        self.write(Op::Grant(Grant { lease: 1, ttl_s: 1_000 }))?;
+        for (group, lease) in (0..GROUP_COUNT).map(|group| (group, 0)).chain((0..50).map(|group| (group, 1))) {
+            let ops = group_keys(group).map(|key| Op::Put(Put { key, lease, ..Put::default() })).collect();
+            self.submit(RealmId::Kv, ops::WRITE, &Write { ops }.encode())?;
+        }
+        self.check_state_size(GROUP_COUNT * GROUP_RECORDS)?;
+        let txn = |compares, then| Op::Txn(Txn { nodes: vec![Node { compares, then, otherwise: Vec::new() }] });
+        let read = Range { key: vec![0], end: vec![0], limit: 1, sort: Sort::Mod, ..Range::default() };
+        let compare = Compare { key: vec![0], end: vec![0], op: CompareOp::Greater, target: Target::Version(0) };
+        self.write(txn(Vec::new(), vec![Step::Range(read)]))?;
+        self.write(txn(vec![compare; 100], Vec::new()))?;
+        self.write(Op::Revoke { lease: 1 })?;
+        for _ in 0..20 {
+            let (count, width) = (*self.rng.pick(&[1, 1, 40]), *self.rng.pick(&[1, 3, 100]));
+            let deletions = (0..count).map(|_| {
+                let first = self.rng.below(GROUP_COUNT.into());
+                let [key, end] = [first, first + width].map(|group| format!("/d/{group:03}").into());
+                Step::Delete(Delete { key, end, flags: 0 })
+            });
+            let deletions = deletions.collect();
+            self.write(txn(Vec::new(), deletions))?;
+        }
+        self.put(0)?;
+        let leader = self.leader()?;
+        self.write(Op::Compact { revision: self.process(leader).core.apply.machine().kv().revision() })?;
+        self.await_all("48: the tombstones are removed", |process| {
+            process.core.apply.machine().kv().tombstone_count() == 0
+        })
+    }
+
+    fn send_multi(&mut self, opcode: i32, records: impl IntoIterator<Item = Vec<u8>>) -> Result<()> {
+        let mut payload = vec![0, 0]; // No identities.
+        records.into_iter().for_each(|record| payload.extend([&opcode.to_be_bytes()[..], &[0; 5], &record].concat()));
+        payload.extend([255, 255, 255, 255, 1, 255, 255, 255, 255]);
+        self.submit(RealmId::Tree, op::MULTI as u8, &payload)
+    }
+
+    fn send_tree_commands(&mut self) -> Result<()> {
+        self.submit(RealmId::Tree, kind::UPGRADE_SESSION, &i32::MAX.to_be_bytes())?;
+        self.send_multi(op::CREATE, [create_record(b"/d", b"", tree::acl::OPEN, 0)])?;
+        for group in 0..GROUP_COUNT {
+            let ephemeral_flag = group as i32 % 2;
+            self.send_multi(
+                op::CREATE,
+                group_keys(group).map(|path| create_record(&path, b"", tree::acl::OPEN, ephemeral_flag)),
+            )?;
+        }
+        self.check_state_size(GROUP_COUNT * GROUP_RECORDS / 2)?;
+        let removal = path_and_int_record(b"/d", -1);
+        self.submit(RealmId::Tree, op::REMOVE_RECURSIVE as u8, &[&[0, 0][..], &removal].concat())?;
+        self.send_multi(op::REMOVE_RECURSIVE, [removal])?;
+        let end_kind = *self.rng.pick(&[kind::CLOSE_SESSION, kind::EXPIRE_SESSION]);
+        self.submit(RealmId::Tree, end_kind, &SESSION.to_be_bytes())
+    }
+
+    fn send_catalog_commands(&mut self) -> Result<()> {
+        let send = |script: &mut Self, verb, keys: Vec<Vec<u8>>| {
+            let mut payload = vec![0, 0]; // No flags, and no caller.
+            keys.iter().for_each(|key| catalog::ops::Op::Key(verb, key, Entry::default()).write(&mut payload));
+            script.submit(RealmId::Catalog, catalog::ops::WRITE, &payload)
+        };
+        (0..GROUP_COUNT).try_for_each(|group| send(self, Verb::Set, group_keys(group).collect()))?;
+        self.check_state_size(GROUP_COUNT * GROUP_RECORDS)?;
+        send(self, Verb::DeleteTree, (0..100).map(|group| format!("/d/{group:03}").into()).collect())?;
+        [Verb::GetTree, Verb::DeleteTree].into_iter().try_for_each(|verb| send(self, verb, vec![b"/d/".into()]))
+    }
+
+    fn send_v2_commands(&mut self) -> Result<()> {
+        use v2::ops::{Action, Change, flag};
+        let mut send = |action, flags, ttl_s, path: &[u8]| {
+            let mut payload = Vec::new();
+            Change { action, flags, ttl_s, path, value: b"", prev_index: 0, prev_value: b"" }.encode(&mut payload);
+            self.submit(RealmId::V2, v2::ops::kind::CHANGE, &payload)
+        };
+        (0..GROUP_COUNT / 5).flat_map(group_keys).try_for_each(|path| send(Action::Set, 0, None, &path))?;
+        send(Action::Delete, flag::RECURSIVE, None, b"/d")?;
+        send(Action::Update, flag::DIR, Some(1), b"/d")?;
+        self.check_state_size(GROUP_COUNT * GROUP_RECORDS / 5)?;
+        self.sleep(2_000)
+    }
+}
