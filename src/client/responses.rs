@@ -58,6 +58,7 @@ pub struct Lease {
     pub lease: u64,
     /// The TTL that was granted, in seconds.
     pub granted_s: u64,
+    /// Only the leader sees all renewals, so another member may report too little.
     pub remaining_ms: u64,
     pub keys: Vec<Vec<u8>>,
 }

@@ -49,6 +49,8 @@ pub enum Error {
     NotClaimed,
     #[error("this node has not returned a read view of its keys")]
     NoReadView,
+    #[error("the copy cannot be verified now: {0}")]
+    Unreadable(String),
 
     // Loading and following.
     #[error("the snapshot cannot be stored in the data directory: {0}")]

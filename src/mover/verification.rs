@@ -128,10 +128,7 @@ async fn verify(shared: &Shared) -> Result<()> {
     let mut hasher = ViewHasher::new(&view, revision, HASH_BYTES_MAX);
     let local_hash = loop {
         match (hasher.step(&view), view.error()) {
-            (_, Some(error)) => {
-                tracing::warn!("move: the copy cannot be verified now: {error}");
-                return Ok(());
-            }
+            (_, Some(error)) => return Err(Error::Unreadable(error.to_string())),
             (Some(hash), _) => break hash,
             (None, _) => shared.yield_now().await,
         }

@@ -299,7 +299,7 @@ impl Apply {
             self.account_read_work();
             next_timer_check_at = self.propose_timer_commands();
         }
-        self.publish_auth_state();
+        self.publish_live_status();
         self.freeze_for_backups();
         self.report_losses();
         let has_table_work = self.poll_checkpoints() | self.poll_paging() | self.has_deferred_requests();

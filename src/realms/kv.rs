@@ -163,6 +163,8 @@ struct LeaderState {
     proposed_compaction: u64,
     /// The number of `COMPACT_STEP` commands that are proposed but not yet applied.
     pending_compact_steps: u32,
+    /// The same for the `EXPIRE` commands of each lease. Its timer may run again meanwhile.
+    pending_expiries: std::collections::BTreeMap<u64, u32>,
     /// A large last revision, and the time at which to free it.
     large_revision: Option<(u64, Nanos)>,
 }
@@ -174,6 +176,7 @@ impl Default for LeaderState {
             history_space_bytes: u64::MAX,
             proposed_compaction: 0,
             pending_compact_steps: 0,
+            pending_expiries: Default::default(),
             large_revision: None,
         }
     }
@@ -489,6 +492,7 @@ impl Realm for Kv {
         self.timers.restart_all(now);
         self.leader.proposed_compaction = 0;
         self.leader.pending_compact_steps = 0;
+        self.leader.pending_expiries.clear();
     }
 
     fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>) {
@@ -499,6 +503,7 @@ impl Realm for Kv {
         if self.can_expire_leases() {
             self.timers.expire_due(now, remaining_limit, |lease| expired_leases.push(lease));
         }
+        expired_leases.iter().for_each(|lease| *self.leader.pending_expiries.entry(*lease).or_default() += 1);
         let renewed_at = |lease| self.lease_record(lease).map(|record| record.renewed_at.0);
         out.extend(expired_leases.into_iter().map(|lease| {
             let payload_fields = [Some(lease), renewed_at(lease)];
@@ -529,7 +534,10 @@ impl Realm for Kv {
         if is_due {
             Nanos(0)
         } else {
-            next_expiry.min(self.auto_compactor.next_sample_at()).min(self.large_revision_deadline())
+            next_expiry
+                .min(self.auto_compactor.next_sample_at())
+                .min(self.large_revision_deadline())
+                .min(self.tombstone_deadline())
         }
     }
 }

@@ -31,6 +31,8 @@ pub struct LiveStatus {
     pub auth_revision: Counter,
     /// 1 if `Tree::has_acls` is true for the applied state, and 0 otherwise.
     pub has_acls: Counter,
+    /// The revision of the `kv` realm in the applied state.
+    pub kv_revision: Counter,
 }
 
 impl LiveStatus {
@@ -40,9 +42,10 @@ impl LiveStatus {
         self.auth_revision.set(u64::MAX);
     }
 
-    /// Updates `auth_revision` and `has_acls` from the applied state. Unchanged values are not written again, because the doors
+    /// Updates the values that describe the applied state. Unchanged permissions are not written again, because the doors
     /// read them for every request.
-    pub fn publish_access_control(&self, machine: &Machine) {
+    pub fn publish(&self, machine: &Machine) {
+        self.kv_revision.set(machine.kv().revision());
         let revision = if machine.kv().is_auth_enabled() { machine.kv().auth_revision() } else { 0 };
         for (counter, value) in [(&self.auth_revision, revision), (&self.has_acls, machine.tree().has_acls().into())] {
             if counter.read() != value {

@@ -79,7 +79,7 @@ pub struct Config {
     /// The queue of the thread that computes hashes and snapshots. Tests have none, so that the edge does this work.
     pub scan_queue: Option<Arc<crate::jobs::JobQueue>>,
     /// The memory that one hash may use.
-    pub hash_bytes_max: usize,
+    pub hash_bytes_max: Arc<usize>,
 }
 
 impl Config {
@@ -129,7 +129,7 @@ impl Default for Config {
             mover: None,
             forward_budget: Default::default(),
             scan_queue: None,
-            hash_bytes_max: 8 << 20,
+            hash_bytes_max: Arc::new(8 << 20),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use quorate_base::work;
+use quorate_base::{Nanos, work};
 
 use super::Apply;
 use crate::message::{ApplyOut, LeaseRequest};
@@ -21,6 +21,11 @@ fn size_bytes(request: &LeaseRequest) -> usize {
 }
 
 impl LeaseQueue {
+    /// The cluster time at which the first waiting request arrived. A timer that is due later must not overtake it.
+    pub fn oldest_time(&self) -> Nanos {
+        self.requests.front().map_or(Nanos::MAX, |request| request.time)
+    }
+
     pub fn push(&mut self, request: LeaseRequest) {
         if self.bytes + size_bytes(&request) <= QUEUE_BYTES_MAX {
             self.bytes += size_bytes(&request);

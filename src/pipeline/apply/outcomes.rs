@@ -69,7 +69,7 @@ impl Apply {
     /// Sends the collected changes and outcomes to the edges, in at most one message per edge. The edge delivers the changes
     /// first.
     pub(super) fn send_outcomes(&mut self, index: Index) {
-        self.publish_auth_state();
+        self.publish_live_status();
         let changes = Arc::new(std::mem::take(&mut self.changes));
         for ((tx, _), outcomes) in self.channels.edges.iter_mut().zip(&mut self.outcomes) {
             if outcomes.items.is_empty() && changes.items.is_empty() {

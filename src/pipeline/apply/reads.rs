@@ -66,12 +66,12 @@ impl Apply {
         self.applied >= self.reads.min_read_index
     }
 
-    /// Tells the doors whether access control is enabled. Until the state is recovered, they must assume that it is.
-    pub(super) fn publish_auth_state(&self) {
+    /// Tells the doors the revision, and whether access control is enabled. Until the state is recovered, they must assume that it is.
+    pub(super) fn publish_live_status(&self) {
         if self.is_stateless || !self.can_serve_local_reads() {
             self.cluster_view.live.assume_authentication();
         } else {
-            self.cluster_view.live.publish_access_control(&self.machine);
+            self.cluster_view.live.publish(&self.machine);
         }
     }
 

@@ -66,7 +66,12 @@ impl Apply {
             }
             StateRequest::DirtyLimit(bytes) => self.checkpoints.dirty_limit = Some(bytes),
             StateRequest::Install { leaves, offsets } => {
-                leaves.install(&mut *self.machine);
+                // A long command keeps the views open.
+                leaves.install(if self.cursor.is_in_progress {
+                    self.machine.unshared_mut()
+                } else {
+                    &mut *self.machine
+                });
                 self.paging.on_loaded(&offsets);
             }
             StateRequest::Evict(cold) => self.evict(&cold),

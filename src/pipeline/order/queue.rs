@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use quorate_base::{Nanos, Origin, PAGE};
+use quorate_base::{Nanos, Origin};
 use quorate_journal::{BATCH_HEADER_BYTES, BATCH_MAX, BatchBuilder};
 use quorate_realms::reject;
 use quorate_state::{Command, ENVELOPE_BYTES, PAYLOAD_MAX};
@@ -14,10 +14,14 @@ use crate::message::Proposals;
 const BODY_MAX: usize = BATCH_MAX - BATCH_HEADER_BYTES;
 const _: () = assert!(ENVELOPE_BYTES + PAYLOAD_MAX == BODY_MAX);
 
-/// The maximum time that a batch of less than a page waits for more commands.
-const SMALL_BATCH_LINGER: Nanos = Nanos(1_000_000);
-/// The maximum time that a larger batch waits. Such batches occur under high load, when a commit takes longer.
+/// The maximum time that a batch waits for more commands while larger batches are in flight.
 const BATCH_LINGER: Nanos = Nanos(4_000_000);
+/// The maximum time that a batch waits for the rest of a burst of proposals.
+const BURST_LINGER: Nanos = Nanos(400_000);
+/// A burst has ended if no proposal arrives for this long.
+const BURST_GAP: Nanos = Nanos(200_000);
+/// The leader expects bursts if this many of its last 32 batches combined proposals that arrived at different times.
+const BURST_BATCHES_MIN: u32 = 3;
 /// A batch of this size never waits.
 const LINGER_BYTES_MAX: usize = 128 << 10;
 
@@ -78,6 +82,8 @@ pub struct ProposalQueue {
     proposals: VecDeque<Proposal>,
     /// The size of the commands in `proposals`.
     bytes: usize,
+    /// One bit for each recent batch, set if its proposals arrived at different times.
+    shared_batches: u32,
     /// The next sequence number expected from each origin in this epoch.
     next_sequence: BTreeMap<Origin, u64>,
 }
@@ -157,8 +163,14 @@ impl ProposalQueue {
     pub fn linger_deadline(&self, now: Nanos, in_flight_bytes: impl Fn() -> usize) -> Option<Nanos> {
         let oldest_arrival = self.proposals.front()?.arrived_at;
         let bytes = BATCH_HEADER_BYTES + self.bytes;
-        let deadline = oldest_arrival.plus(if bytes < PAGE { SMALL_BATCH_LINGER } else { BATCH_LINGER });
-        (bytes < LINGER_BYTES_MAX && now < deadline && should_linger(bytes, in_flight_bytes())).then_some(deadline)
+        let deadline = if should_linger(bytes, in_flight_bytes()) {
+            oldest_arrival.plus(BATCH_LINGER)
+        } else if self.shared_batches.count_ones() >= BURST_BATCHES_MIN {
+            oldest_arrival.plus(BURST_LINGER).min(self.proposals.back()?.arrived_at.plus(BURST_GAP))
+        } else {
+            return None;
+        };
+        (bytes < LINGER_BYTES_MAX && now < deadline).then_some(deadline)
     }
 
     /// Replaces the commands that add data with small rejections, so that many writers cannot delay a deletion when the log is
@@ -183,6 +195,8 @@ impl ProposalQueue {
         let count = self.proposals.iter().take_while(fits).count().max(1);
         let body_bytes = self.proposals.iter().take(count).map(|proposal| proposal.commands.len()).sum::<usize>();
         self.bytes -= body_bytes;
+        let arrival = |index: usize| self.proposals.get(index).map(|proposal| proposal.arrived_at);
+        self.shared_batches = self.shared_batches << 1 | u32::from(arrival(0) != arrival(count - 1));
         let mut body = BatchBuilder::with_capacity(BATCH_HEADER_BYTES + body_bytes);
         for proposal in self.proposals.drain(..count) {
             let rejections = rejects_writes.then(|| reject::reject_growing_commands(&proposal.commands)).flatten();
@@ -251,8 +265,7 @@ mod tests {
     #[test]
     fn the_size_of_a_batch_limits_its_wait() {
         let mut queue = ProposalQueue::default();
-        for (bytes, deadline) in [(LINGER_BYTES_MAX, None), (PAGE, Some(BATCH_LINGER)), (100, Some(SMALL_BATCH_LINGER))]
-        {
+        for (bytes, deadline) in [(LINGER_BYTES_MAX, None), (100, Some(BATCH_LINGER))] {
             let mut commands = Vec::new();
             Envelope::default().write(&vec![0; bytes], &mut commands);
             queue.push_internal(Nanos(0), 1, commands);
@@ -260,6 +273,26 @@ mod tests {
             assert_eq!(queue.linger_deadline(Nanos(0), || 0), None);
             drain(&mut queue);
         }
+    }
+
+    #[test]
+    fn a_batch_waits_for_the_end_of_a_burst_only_while_there_are_many_writers() {
+        let mut queue = ProposalQueue::default();
+        let mut deadline_after = |arrivals: &[u64]| {
+            for arrival in arrivals {
+                let mut commands = Vec::new();
+                Envelope::default().write(&[0], &mut commands);
+                queue.push_internal(Nanos(*arrival), 1, commands);
+            }
+            let deadline = queue.linger_deadline(Nanos(0), || 0);
+            drain(&mut queue);
+            deadline
+        };
+        (0..BURST_BATCHES_MIN).for_each(|_| assert_eq!(deadline_after(&[0, 1]), None));
+        assert_eq!(deadline_after(&[0]), Some(BURST_GAP));
+        assert_eq!(deadline_after(&[0, BURST_LINGER.0 - 1]), Some(BURST_LINGER));
+        (0..32).for_each(|_| _ = deadline_after(&[0]));
+        assert_eq!(deadline_after(&[0]), None);
     }
 
     #[test]

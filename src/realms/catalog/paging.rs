@@ -79,10 +79,9 @@ impl Catalog {
             && awaits_repair(|| match *op {
                 Op::Key(Verb::DeleteTree, prefix, _) => _ = (keys.first_from(prefix), keys.count_prefix(prefix)),
                 Op::Key(Verb::GetTree, prefix, _) => {
-                    let view = keys.view();
-                    view.scan_prefix(prefix)
+                    keys.scan_prefix(prefix)
                         .take(super::limits::TREE_KEYS_MAX)
-                        .take_while(|_| !view.should_pause())
+                        .take_while(|_| !keys.should_pause())
                         .for_each(drop);
                 }
                 Op::Key(_, key, _) => _ = keys.get(key),

@@ -4,6 +4,7 @@ use quorate_base::Nanos;
 
 use super::maintenance::{Retention, alarm};
 use super::store::{KEYS, Store};
+use super::tombstones::TOMBSTONES_MAX;
 use super::version::{Change, entry_revision, split_record};
 use super::{FREES_PER_STEP, Kv, VISITS_PER_TURN};
 use crate::Effects;
@@ -17,7 +18,7 @@ const HISTORY_BYTES_MIN: u64 = 2 << 20;
 const SMALL_STATE_HISTORY_BYTES: u64 = 128 << 20;
 /// The last revision counts as large from this size on, even if there is enough space.
 const LARGE_REVISION_BYTES: u64 = 32 << 20;
-/// The time that watchers get to read a large last revision after its compaction.
+/// The time that watchers get to read a range tombstone, or a large last revision after its compaction.
 const LARGE_REVISION_RETENTION: Nanos = Nanos(10_000_000_000);
 
 /// The changes that the current command has yet to free.
@@ -148,12 +149,26 @@ impl Kv {
             .min((self.leader.history_space_bytes / 4 * 3).max(HISTORY_BYTES_MIN))
             .min((self.store.live_bytes - self.store.covered_bytes()).max(SMALL_STATE_HISTORY_BYTES))
             .min(self.leader.auto_compact_limit?);
-        if self.is_freeing_history || self.freeable_bytes() < allowed_bytes / 4 * 3 {
+        if self.is_freeing_history {
             return None;
+        }
+        let is_large = self.freeable_bytes() >= allowed_bytes / 4 * 3;
+        let is_urgent = self.store.history_bytes() >= allowed_bytes / 4 * 3
+            || self.freeable_bytes() > self.leader.history_space_bytes / 2;
+        if !(is_large && is_urgent) {
+            let tombstone = self.store.tombstones.first().filter(|_| self.tombstone_deadline() == Nanos::MAX)?;
+            return (is_large || self.store.tombstones.len() > TOMBSTONES_MAX / 2)
+                .then_some(self.store.revision.min(tombstone.revision + 1));
         }
         let retained_revisions = self.store.revision - self.store.compact_revision;
         let divisor = 2 * (self.freeable_bytes() / allowed_bytes.max(1)).max(1);
         Some(self.store.revision - retained_revisions / divisor)
+    }
+
+    /// Until this time, only an urgent compaction passes the oldest tombstone. Returns `Nanos::MAX` afterwards.
+    pub(super) fn tombstone_deadline(&self) -> Nanos {
+        let deadline = self.store.tombstones.first().map(|tombstone| tombstone.added_at.plus(LARGE_REVISION_RETENTION));
+        deadline.filter(|deadline| *deadline > self.latest_time).unwrap_or(Nanos::MAX)
     }
 
     /// The bytes that a compaction may free. The estimate for tombstones can be far too low, so it is ignored when space is short.

@@ -160,7 +160,12 @@ impl Kv {
                 return Progress::Pending;
             }
         }
-        self.store.add_tombstone(self.store.revision + 1, scan_range((&delete.key, &delete.end)), scan.deleted_count);
+        self.store.add_tombstone(
+            self.store.revision + 1,
+            scan_range((&delete.key, &delete.end)),
+            scan.deleted_count,
+            self.applied_at,
+        );
         execution.sub_revision += scan.deleted_count as u32;
         if self.should_emit_event(execution, effects) {
             execution.has_omitted_events = true;

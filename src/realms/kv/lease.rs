@@ -2,6 +2,8 @@
 //!
 //! A lease's TTL and keys are replicated. The leader tracks the remaining time, and ends the lease by proposing a command.
 
+use std::collections::btree_map::Entry;
+
 use quorate_base::{Nanos, work};
 use quorate_state::Table;
 
@@ -133,6 +135,14 @@ impl Kv {
         let (payload_fields, _) = payload.as_chunks::<8>();
         let mut payload_fields = payload_fields.iter().map(|word| u64::from_le_bytes(*word));
         let lease = payload_fields.next();
+        if self.execution.is_none()
+            && let Some(Entry::Occupied(mut entry)) = lease.map(|lease| self.leader.pending_expiries.entry(lease))
+        {
+            match entry.get() {
+                1 => _ = entry.remove(),
+                _ => *entry.get_mut() -= 1,
+            }
+        }
         let status = match (lease, lease.and_then(|lease| self.lease_record(lease))) {
             (None, _) => Status::Malformed,
             // During a move, only the primary cluster expires leases. The lease's timer restarts when this cluster becomes the

@@ -47,7 +47,7 @@ impl Kv {
         }
         let Some(ttl_s) = self.lease_ttl(lease) else { return Ok(0) };
         // If the expiry is proposed, the renewal follows it through the log.
-        if !self.timers.renew(lease, now) {
+        if self.leader.pending_expiries.contains_key(&lease) || !self.timers.renew(lease, now) {
             return Err(Status::Stale);
         }
         self.store.activity.leases_renewed += 1;

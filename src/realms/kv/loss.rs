@@ -50,11 +50,14 @@ pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
 impl Kv {
     pub(crate) fn has_tombstone_in(&self, keys: &KeyRange) -> bool {
         self.store.deleted_keys.first_from(&keys.start).is_some_and(|(key, _)| keys.contains(&key.to_vec()))
-            || self
-                .store
-                .tombstones
-                .iter()
-                .any(|tombstone| keys.overlaps(&tombstone.start, tombstone.range().end.unwrap_or_default()))
+    }
+
+    /// Whether the cleanup of a range tombstone reads a leaf in this range.
+    pub(crate) fn has_range_tombstone_in(&self, keys: &KeyRange) -> bool {
+        let mut ranges = self.store.tombstones.iter().map(|tombstone| tombstone.range());
+        ranges.any(|range| {
+            keys.overlaps(range.from, range.end.unwrap_or_default()) || range.end.is_some_and(|end| keys.contains(end))
+        })
     }
 
     /// The keys in a range that are attached to a lease, each with its lease.

@@ -364,12 +364,16 @@ impl Kv {
                 drop(self.move_state.verification.take_if(|verification| verification.failure.is_none()))
             }
             (Loading | Following | Leading, MoveOp::Finish) if self.move_state.partial_changes == 0 => {
+                let was_primary = self.move_state.is_primary();
                 // Keep the counters, so that they never repeat in a later move.
                 let MoveState { version, owner, loads, fences, switches, .. } = self.move_state;
                 self.move_state = MoveState { version, owner, loads, fences, switches, ..MoveState::default() };
                 self.store.tables[META].remove(COMPARISON_KEY);
                 self.is_freeing_history = true;
-                self.take_over(Phase::None, ctx.ticks);
+                self.leader.proposed_compaction = 0;
+                if !was_primary {
+                    self.take_over(Phase::None, ctx.ticks);
+                }
             }
             (Phase::None, _) => return Err(Status::Stale),
             (_, MoveOp::SetSampling { sample_interval }) => self.move_state.sample_interval = sample_interval,

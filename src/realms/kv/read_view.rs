@@ -185,6 +185,16 @@ impl ReadView {
             let mut reserved_visits = 0;
             if keys.evicted_count() > 0 && !end.is_empty() {
                 let range = ScanRange { from: key, end: Some(end).filter(|end| *end != [0]), reverse };
+                // The scan skips covered records, so their leaves are not needed.
+                let range = match store.can_skip_covered(params.revision).then(|| store.tombstones.split(range)[0]) {
+                    Some((fragment, Some(tombstone))) => {
+                        if !store.indexed_keys(tombstone, fragment).take(2).all(|key| keys.cache_key(&key)) {
+                            return retry_later((key, end), reverse, visits);
+                        }
+                        return store.scan_directed((key, end), reverse, params.revision, visits, visit);
+                    }
+                    _ => range,
+                };
                 reserved_visits =
                     keys.record_limit(range, keys.visit_limit(*visits)).map_or(0, |max| visits.saturating_sub(max));
                 *visits -= reserved_visits;

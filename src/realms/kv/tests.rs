@@ -440,3 +440,21 @@ fn a_guarded_put_equals_its_transaction() {
     assert_eq!(digests(&mut update_kv), digests(&mut txn_kv));
     assert!(outcome_counts.iter().all(|count| *count > 500), "{outcome_counts:?}");
 }
+
+#[test]
+fn a_renewal_needs_the_log_while_any_expiry_is_proposed() {
+    let (mut kv, now) = (Kv::new(), Nanos::from_millis(30_000));
+    let request = [&[lease_requests::RENEW][..], &7u64.to_le_bytes(), &[0; 8]].concat();
+    let renew = |kv: &mut Kv| decode_reply(&kv.serve_lease_request(&request, now, &mut 0)).status;
+    let log_renewal =
+        |kv: &mut Kv, ticks| apply_all_turns(kv, ApplyContext { ticks, ..at_level(2) }, command(RENEW, &request[1..]));
+    apply(&mut kv, &Op::Grant(Grant { lease: 7, ttl_s: 10 }));
+    let first_expiry = due_commands(&mut kv, 30_000).remove(0).1;
+    log_renewal(&mut kv, Nanos(1));
+    let second_expiry = due_commands(&mut kv, 30_000).remove(0).1;
+    apply_kind(&mut kv, EXPIRE, &first_expiry);
+    assert_eq!(renew(&mut kv), Status::Stale);
+    log_renewal(&mut kv, now);
+    apply_kind(&mut kv, EXPIRE, &second_expiry);
+    assert_eq!(renew(&mut kv), Status::Ok);
+}

@@ -12,6 +12,7 @@ mod index;
 use std::ops::{Bound, Deref};
 use std::sync::{Arc, Mutex};
 
+use quorate_base::Nanos;
 use quorate_state::table::ScanRange;
 use quorate_state::{Key, Table};
 
@@ -38,6 +39,8 @@ pub struct Tombstone {
     /// The cleanup advances the start.
     pub start: Arc<[u8]>,
     end: Option<Arc<[u8]>>,
+    /// Not replicated, and 0 after a restart.
+    pub added_at: Nanos,
     pub bookmarks: Arc<Mutex<events::Bookmarks>>,
 }
 
@@ -91,7 +94,15 @@ impl Tombstone {
         let [revision, key_count, start_len] = record.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
         let (start, end) = record[3 * size_of::<u64>()..].split_at_checked(start_len as usize)?;
         let end = (!end.is_empty()).then(|| end.into());
-        Some(Tombstone { change, revision, key_count, start: start.into(), end, bookmarks: Arc::default() })
+        Some(Tombstone {
+            change,
+            revision,
+            key_count,
+            start: start.into(),
+            end,
+            added_at: Nanos(0),
+            bookmarks: Arc::default(),
+        })
     }
 }
 
@@ -163,9 +174,9 @@ impl Tombstones {
 
 impl Store {
     /// Deletes a range, in which `key_count` keys exist.
-    pub fn add_tombstone(&mut self, revision: u64, range: ScanRange<'_>, key_count: u64) {
+    pub fn add_tombstone(&mut self, revision: u64, range: ScanRange<'_>, key_count: u64, now: Nanos) {
         let (change, start, end) = (self.history.end(), range.from.into(), range.end.map(Arc::from));
-        let tombstone = Tombstone { change, revision, key_count, start, end, bookmarks: Arc::default() };
+        let tombstone = Tombstone { change, revision, key_count, start, end, added_at: now, bookmarks: Arc::default() };
         tombstone.save(&mut self.tables[META]);
         self.tombstones = Tombstones::new([&self.tombstones[..], &[tombstone]].concat());
         self.change_bytes += append_tombstone(&mut self.history, revision);

@@ -48,6 +48,8 @@ impl Machine {
         };
         let neighbourhood =
             self.evictable_table(range.table).expect("the leaf is evicted").with_neighbours(&range.keys);
+        let blocks_cleanup =
+            blocks_cleanup || range.table[0] == RealmId::Kv as u8 && self.kv.has_range_tombstone_in(&neighbourhood);
         Loss { range, neighbourhood, owners, blocks_cleanup }
     }
 

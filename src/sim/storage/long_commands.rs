@@ -19,7 +19,8 @@ use crate::world::World;
 use crate::zk_session::{create_record, path_and_int_record};
 
 const ATOMIC_RECORDS_MAX: u32 = 200;
-const COMMAND_WORK_MAX: usize = 4 * work::TURN_BUDGET;
+/// A transaction of 40 deletions takes up to 13 turns. A visit to each record would take 25.
+const COMMAND_WORK_MAX: usize = 16 * work::TURN_BUDGET;
 /// The state consists of this many groups, and one command writes each group.
 const GROUP_COUNT: u32 = 500;
 const GROUP_RECORDS: u32 = 50;
@@ -124,7 +125,7 @@ impl Script<'_> {
 
     fn send_catalog_commands(&mut self) -> Result<()> {
         let send = |script: &mut Self, verb, keys: Vec<Vec<u8>>| {
-            let mut payload = vec![0, 0]; // No flags, and no caller.
+            let mut payload = vec![catalog::ops::FLAG_TXN, 0]; // No caller.
             keys.iter().for_each(|key| catalog::ops::Op::Key(verb, key, Entry::default()).write(&mut payload));
             script.submit(RealmId::Catalog, catalog::ops::WRITE, &payload)
         };

@@ -20,7 +20,11 @@ impl RenewalBatcher {
 
     pub fn on_leader_reply(&mut self, reply: &[u8], sessions: &mut impl SessionAccess<Session>) {
         match ok_reply(reply) {
-            Ok(reply) => RenewalBatcher::respond(std::mem::take(&mut self.requested_batch), Some(reply), sessions),
+            Ok(mut reply) => {
+                // The leader may be ahead, and a later local read must not show an older revision than this response.
+                sessions.with_door_context(|cx| reply.revision = cx.cluster_view().live.kv_revision.read());
+                RenewalBatcher::respond(std::mem::take(&mut self.requested_batch), Some(reply), sessions);
+            }
             Err(_) => sessions.with_door_context(|cx| self.propose(cx)),
         }
     }

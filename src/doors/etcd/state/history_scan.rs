@@ -19,6 +19,8 @@ use crate::jobs::Job;
 const CHANGES_PER_TURN: usize = 1_000;
 /// One job of the worker has this many steps of a hash, which cover about a megabyte.
 const HASH_STEPS_PER_JOB: usize = 4;
+/// Concurrent hashes get less and less memory, down to this size, and make more passes.
+const HASH_BYTES_MIN: usize = 1 << 20;
 /// A job of a snapshot ends when it has this much output.
 const OUTPUT_BYTES_MAX: usize = 512 << 10;
 
@@ -28,6 +30,8 @@ pub struct HistoryScan {
     /// A `Job::Scan`. The edge and the worker use it in turns.
     pub job: Arc<Job>,
     pub memory_bytes: usize,
+    /// Each hash refers to `Config::hash_bytes_max`, whose reference count thus shows how many are running.
+    _budget: Option<Arc<usize>>,
 }
 
 /// Computes etcd's `HashKV` of a read view.
@@ -141,7 +145,12 @@ pub struct SnapshotExport {
 
 impl HistoryScan {
     fn new(view: &Arc<ReadView>, pass: HistoryPass) -> HistoryScan {
-        HistoryScan { view: view.clone(), job: Arc::new(Job::Scan(view.clone(), Mutex::new(pass))), memory_bytes: 0 }
+        HistoryScan {
+            view: view.clone(),
+            job: Arc::new(Job::Scan(view.clone(), Mutex::new(pass))),
+            memory_bytes: 0,
+            _budget: None,
+        }
     }
 
     pub fn pass(&self) -> MutexGuard<'_, HistoryPass> {
@@ -152,8 +161,9 @@ impl HistoryScan {
     /// Starts a hash of all keys at `revision`, or at the current revision if it is 0.
     pub fn hash(view: &Arc<ReadView>, config: &Config, revision: u64) -> RpcResult<HistoryScan> {
         let revision = view.resolve_revision(revision)?;
-        let pass = HistoryPass::Hash(ViewHasher::new(view, revision, config.hash_bytes_max).into());
-        Ok(HistoryScan::new(view, pass))
+        let bytes_max = (*config.hash_bytes_max / Arc::strong_count(&config.hash_bytes_max).pow(2)).max(HASH_BYTES_MIN);
+        let pass = HistoryPass::Hash(ViewHasher::new(view, revision, bytes_max).into());
+        Ok(HistoryScan { _budget: Some(config.hash_bytes_max.clone()), ..HistoryScan::new(view, pass) })
     }
 
     pub fn snapshot(view: &Arc<ReadView>, cx: &Cx<'_>) -> HistoryScan {

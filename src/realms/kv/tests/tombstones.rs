@@ -40,16 +40,22 @@ fn random_operations_have_the_same_results() {
         for step in 0..300 {
             let op = random_op(&mut rng, &model);
             let (label, payload) = (format!("seed {seed}, step {step}: {op:?}"), op.clone().encode());
+            // Only the etcd door lets a transaction change a key twice, which `check_history` does not expect.
+            let (write, is_native) = (Write::open(&payload).unwrap(), seed % 2 == 0);
+            if write.check_for_etcd().is_err() || is_native && write.check().is_err() {
+                continue;
+            }
             model.apply(&op);
             assert_eq!(
                 run(&mut kv, threshold, WRITE, &payload),
                 run(&mut plain_kv, u32::MAX, WRITE, &payload),
                 "{label}"
             );
+            assert_eq!(kv.revision(), model.revision, "{label}");
             has_had_tombstones |= kv.tombstone_count() > 0;
             match rng.below(30) {
                 0 => kv = reload(&mut kv),
-                1 => check_history(&kv, &model),
+                1 if is_native => check_history(&kv, &model),
                 2 => assert_eq!(export(&kv), export(&plain_kv), "{label}"),
                 3..15 => _ = run(&mut kv, threshold, COMPACT_STEP, &[]),
                 _ => {}
@@ -103,4 +109,17 @@ fn watches_read_a_large_deletion_in_several_replies() {
             .map(|(key, end)| watch(&kv, HistoryQuery { key, end, revision: 19_000, sub_revision: 0, flags: PREV_KV }))
     });
     assert!(with_tombstones == without);
+}
+
+#[test]
+fn many_tombstones_are_compacted_after_a_delay() {
+    let mut kv = Kv::new();
+    for op in (0..100).flat_map(|_| [put("key", ""), Op::Delete(delete_all())]) {
+        run(&mut kv, 0, WRITE, &op.encode());
+    }
+    assert_eq!((due_commands(&mut kv, 9_000).len(), kv.next_deadline().as_millis()), (0, 10_000));
+    while kv.next_deadline() < Nanos::MAX {
+        due_commands(&mut kv, 10_000).iter().for_each(|(kind, payload)| _ = run(&mut kv, 0, *kind, payload));
+    }
+    assert_eq!(kv.tombstone_count(), 64);
 }

@@ -31,7 +31,7 @@ pub fn check_walk(kv: &Kv, model: &Model) {
     }
     let describe = |change: &KeyChange<'_>| {
         let record = to_model_record(change.record);
-        let put = (record.version > 0).then_some((change.revision, change.replaced_at));
+        let put = (record.version > 0).then_some((change.revision.0, change.replaced_at));
         (record, put)
     };
     let (mut ordered, mut unordered, mut unordered_cursor) = (Vec::new(), Vec::new(), UnorderedCursor::default());
