@@ -53,6 +53,10 @@ impl FaultAtlas {
         FaultAtlas { node, voter_count, seed, policy: DamagePolicy::Minority, wipeable_node, durable_index: Index(0) }
     }
 
+    pub fn is_single_voter(&self) -> bool {
+        self.policy == DamagePolicy::Minority && self.voter_count == 1
+    }
+
     /// Whether this node is in the minority that may lose the region.
     fn allows(&self, region: u64) -> bool {
         match self.policy {

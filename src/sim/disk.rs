@@ -427,7 +427,9 @@ impl VirtualDisk {
         let is_unreadable = self.has_bad_page(file, pages);
         let is_injected_error =
             self.rng.chance(self.options.read_error_chance) && self.can_damage(file, offset, buf.len());
-        if self.options.is_dead || is_unreadable || is_injected_error {
+        // A single voter would report its evicted leaves as lost. Only the storage worlds expect that.
+        let is_only_copy = matches!(file, File::Pages(_)) && self.atlas.is_single_voter();
+        if self.options.is_dead && !is_only_copy || is_unreadable || is_injected_error {
             self.fault_stats.errors += 1;
             return Err(make_fault("input/output error"));
         }

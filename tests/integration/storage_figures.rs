@@ -124,6 +124,18 @@ fn deleting_a_million_evicted_values_keeps_the_budget() {
 
 #[test]
 #[ignore = "manual: needs an optimised server"]
+fn a_node_at_its_budget_hashes_a_gigabyte() {
+    let dir = temp_dir();
+    let mut server = Server::new(&dir.join("node"));
+    server.set("memory", "256M").listen("etcd").start();
+    write_batches(&mut server.client(), 1_000_000, 1024);
+    let stream = testkit::connect(server.address("etcd"), None, Duration::from_secs(60)).unwrap();
+    assert_eq!(testkit::http::request_on(stream, "POST /v3/maintenance/hashkv", "", b"{}").unwrap().status, 200);
+    assert!(server.memory_kib("VmHWM") >> 10 <= 294);
+}
+
+#[test]
+#[ignore = "manual: needs an optimised server"]
 fn watches_keep_the_budget() {
     let dir = temp_dir();
     let mut server = Server::new(&dir.join("node"));

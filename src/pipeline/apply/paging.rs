@@ -36,6 +36,8 @@ const HISTORY_BLOCKS_PER_TURN: usize = 10;
 /// Eviction pauses after this many sweeps over all leaves have evicted nothing, because only dirty leaves can then remain. The
 /// first sweep may be partial, and the second clears every recently-used mark.
 const IDLE_SWEEPS_MAX: u8 = 3;
+/// See `Apply::eviction_threshold`.
+const HEADROOM_BYTES_MAX: u64 = 256 << 20;
 
 /// An operation that is blocked on leaves. At most one command and one query are blocked at a time.
 #[derive(Clone, Copy, Debug)]
@@ -308,13 +310,23 @@ impl Apply {
         true
     }
 
+    /// The memory use above which data is evicted. Evicting a page that a read view shares frees nothing. A node that evicts
+    /// therefore keeps some headroom while it has no read view, and long reads run within that headroom.
+    fn eviction_threshold(&self) -> u64 {
+        let budget = self.checkpoint_config.limits.memory_budget;
+        let keeps_headroom =
+            self.paging.is_active && self.reads.issued_views.is_empty() && self.machine.evicted_count() > 0;
+        budget - if keeps_headroom { (budget / 8).min(HEADROOM_BYTES_MAX) } else { 0 }
+    }
+
     /// Evicts the oldest blocks of the history if necessary. Returns true if more may follow.
     fn evict_history(&mut self) -> bool {
+        let threshold = self.eviction_threshold();
         let (CheckpointConfig { limits, reader, .. }, is_within_batch) =
             (&self.checkpoint_config, !self.is_between_batches());
         let history = self.machine.unshared_mut().history_mut();
         (0..HISTORY_BLOCKS_PER_TURN).all(|_| match limits.excess_bytes() {
-            0 => false,
+            0 if (limits.memory_used)() <= threshold => false,
             _ if limits.excess_history_bytes(history.resident_bytes()) == 0 => false,
             // A batch cannot wait for a checkpoint.
             bytes if is_within_batch && bytes > limits.memory_budget / 16 => {
@@ -327,8 +339,8 @@ impl Apply {
     /// If memory use exceeds the budget, sends candidates for eviction to the storage stage, which knows their places on disk.
     /// Returns true if the search should continue in the next turn.
     fn find_cold_leaves(&mut self) -> bool {
-        let (limits, paging) = (&self.checkpoint_config.limits, &mut self.paging);
-        let (excess_bytes, mut cold) = (limits.excess_bytes(), ColdLeaves::default());
+        let (threshold, limits, paging) = (self.eviction_threshold(), &self.checkpoint_config.limits, &mut self.paging);
+        let (excess_bytes, mut cold) = ((limits.memory_used)().saturating_sub(threshold), ColdLeaves::default());
         if excess_bytes == 0 || paging.is_evicting || paging.remaining_sweeps == 0 {
             return false;
         }
@@ -347,6 +359,7 @@ impl Apply {
         }
         if paging.remaining_sweeps == 0
             && limits.memory_budget > 0
+            && limits.excess_bytes() > 0
             && !std::mem::replace(&mut paging.has_warned_about_memory, true)
         {
             tracing::warn!(

@@ -47,6 +47,10 @@ impl IssuedViews {
         self.views.push(IssuedView { view, realm, superseded_bytes: Some(machine.superseded_bytes(realm)) });
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.views.is_empty()
+    }
+
     pub fn on_state_replaced(&mut self) {
         self.views.iter_mut().for_each(|entry| entry.superseded_bytes = None);
     }

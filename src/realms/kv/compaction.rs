@@ -103,7 +103,8 @@ impl Kv {
 
     /// The number of covered records that one step removes.
     pub(super) fn cleanup_records(&self) -> usize {
-        self.limits.tombstone_threshold().clamp(1, 2 * FREES_PER_STEP as u64) as usize
+        self.limits.tombstone_threshold().max(self.store.tables[KEYS].len() / 16).clamp(1, 2 * FREES_PER_STEP as u64)
+            as usize
     }
 
     /// Frees compacted history at the end of a command, at most `deletions` deletions. Other changes need no key lookup, so `weight`
