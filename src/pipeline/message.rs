@@ -400,6 +400,8 @@ pub struct Status {
     /// The committed configuration records the incarnations of all initial members. Until then, a commit needs all members
     /// instead of a majority.
     pub is_bootstrapped: bool,
+    /// See `Replica::is_stateless`.
+    pub is_stateless: bool,
     pub epoch: Epoch,
     pub commit: Index,
     /// The commit index that the leader has announced. It is ahead of `commit` while this node catches up.

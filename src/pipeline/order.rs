@@ -114,7 +114,7 @@ impl OrderLimits {
             in_flight_max: 8,
             snapshot_bytes: 384 << 20,
             snapshot_bytes_max: capacity - headroom,
-            replay_bytes: 1 << 30,
+            replay_bytes: 512 << 20,
             retained_batches: 1024,
             retained_bytes: capacity / 4,
             transfer_retained_bytes: capacity / 2,

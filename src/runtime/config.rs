@@ -115,7 +115,7 @@ keys! {
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub pace_background_io: bool,
         /// A checkpoint begins after this much log at the latest, which keeps the replay after a crash short. The log may always
-        /// grow by the size of the last checkpoint [default: 1G]
+        /// grow by the size of the last checkpoint [default: 512M]
         pub max_replay: Size,
         /// Maximum number of keys of a lease, ephemeral znodes of a session, and records that one request deletes one by one, or 0
         /// for no limit. Other writes wait for such deletions. The leader's value applies to the whole cluster [default: the

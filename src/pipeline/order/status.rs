@@ -21,6 +21,7 @@ impl Order {
             commit: self.replica.commit(),
             serving: self.announced.is_serving(),
             is_bootstrapped: !log.config_for(self.replica.commit()).1.has_unknown_incarnations(),
+            is_stateless: self.replica.is_stateless(),
             leader_commit: self.replica.leader_commit(),
             applied: self.apply_feed.applied,
             durable: self.replica.durable(),

@@ -156,6 +156,7 @@ pub fn readyz(status: Result<Status, NodeError>) -> Reply {
         _ if !status.is_bootstrapped => {
             not_ready("waiting until the founding members are recorded in the log, which requires all of them to run")
         }
+        _ if status.is_stateless => not_ready("waiting for the state from a peer"),
         _ if lag > READY_LAG_MAX => not_ready(&format!("catching up, {lag} batches to go")),
         (None, Some(leader)) => {
             // A node with a full disk is still ready, because it serves reads and deletions.
@@ -348,6 +349,7 @@ mod tests {
         assert_eq!(readyz(Ok(Status { applied: Index(5), ..ready_status.clone() })).code, 503);
         assert_eq!(readyz(Ok(Status { leader_commit: Index(99_999), ..ready_status.clone() })).code, 503);
         assert_eq!(readyz(Ok(Status { leader: None, ..ready_status.clone() })).code, 503);
+        assert_eq!(readyz(Ok(Status { is_stateless: true, ..ready_status.clone() })).code, 503);
         let deadlock_status =
             Status { leader: None, election_deadlock: Some("nobody can lead: why".into()), ..ready_status.clone() };
         assert!(readyz(Ok(deadlock_status.clone())).body.contains("nobody can lead"));
