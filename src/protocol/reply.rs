@@ -107,7 +107,7 @@ pub enum Status {
     #[error("puts that keep their old value copy too many bytes per second: try again later, or send the value")]
     TooManyCopies = 53,
     #[error(
-        "the request, or the end of its lease, would delete more keys than --max-atomic-records allows; split it, or compact"
+        "the request, or the end of its lease, would touch more keys than --max-atomic-records allows; split it, or compact"
     )]
     TooManyRecords = 54,
 }

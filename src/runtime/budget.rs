@@ -59,7 +59,7 @@ fn cgroup_limit(read: impl Fn(&Path) -> Option<String>, controller: &str, v1_fil
 pub fn apply(budget_bytes: u64, tuning: &mut Tuning) {
     // Reserve a tenth for fragmentation, and for allocations made while leaves are being evicted.
     let heap_bytes = (budget_bytes - FIXED_OVERHEAD) / 10 * 9;
-    heap::configure(heap_bytes / 2, budget_bytes / 128);
+    heap::configure(heap_bytes, budget_bytes / 128);
     let limits = &mut tuning.checkpoints;
     limits.memory_budget = heap_bytes;
     limits.memory_used = heap::allocated;

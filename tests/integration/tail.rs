@@ -98,3 +98,37 @@ fn busy_polling_needs_a_cpu_for_each_loop() {
     command.args(["serve", "--cores=2", "--busy-poll-us=200", "--data"]).arg(dir.join("shared"));
     assert!(run_failing(&mut command).contains("needs its own CPU"));
 }
+
+#[test]
+fn concurrent_hashes_keep_the_memory_budget() {
+    let dir = temp_dir();
+    let mut server = Server::new(&dir.join("node"));
+    server.set("memory", "128M").listen("etcd").start();
+    let mut client = server.client();
+    for high in 0..80u8 {
+        client.batch(&Vec::from_iter((0..=255).map(|low| put_op([high, low], "")))).unwrap();
+    }
+    let peak_kib = server.memory_kib("VmHWM");
+    std::thread::scope(|scope| {
+        for _ in 0..60 {
+            let stream = testkit::connect(server.address("etcd"), None, Duration::from_secs(60)).unwrap();
+            let hash = || testkit::http::request_on(stream, "POST /v3/maintenance/hashkv", "", b"{}").unwrap();
+            scope.spawn(|| assert_eq!(hash().status, 200));
+        }
+    });
+    assert!(server.memory_kib("VmHWM") < peak_kib + (16 << 10));
+}
+
+#[test]
+fn a_compaction_empties_a_lease_whose_keys_were_deleted_last() {
+    let dir = temp_dir();
+    let mut server = Server::new(&dir.join("node"));
+    server.set("max-atomic-records", 2).start();
+    let mut client = server.client();
+    grant(&mut client, 600);
+    assert!(attach(&mut client, b"ka") && attach(&mut client, b"kb"));
+    let revision = (0..50).map(|number| client.put(&[b'k', number], b"").unwrap()).max().unwrap();
+    client.delete_range(Delete { key: b"k".into(), end: b"l".into(), flags: 0 }).unwrap();
+    client.compact(revision + 1).unwrap();
+    testkit::poll_until(Duration::from_secs(40), || attach(&mut client, b"c").then_some(())).unwrap();
+}

@@ -78,8 +78,10 @@ pub struct Config {
     pub forward_budget: quorate_door::Budget,
     /// The queue of the thread that computes hashes and snapshots. Tests have none, so that the edge does this work.
     pub scan_queue: Option<Arc<crate::jobs::JobQueue>>,
-    /// The memory that one hash may use.
-    pub hash_bytes_max: Arc<usize>,
+    /// The memory that a hash may use.
+    pub hash_bytes_max: usize,
+    /// Whether a `HashPermit` exists.
+    pub is_hashing: Arc<std::sync::atomic::AtomicBool>,
 }
 
 impl Config {
@@ -129,7 +131,8 @@ impl Default for Config {
             mover: None,
             forward_budget: Default::default(),
             scan_queue: None,
-            hash_bytes_max: Arc::new(8 << 20),
+            hash_bytes_max: 8 << 20,
+            is_hashing: Arc::default(),
         }
     }
 }

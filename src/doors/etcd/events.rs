@@ -13,6 +13,7 @@ use crate::respond::output_capacity;
 use crate::services::watch::TOKEN_WATCH_MASK;
 use crate::state::call::{Phase, orphaned_key};
 use crate::state::edge::Etcd;
+use crate::state::history_scan::HASH_POLL_INTERVAL;
 use crate::state::recipe::OrphanedKey;
 use crate::state::session::{Connection, Session};
 use crate::state::v2_waiters::V2Waiters;
@@ -169,12 +170,12 @@ impl Session {
     }
 
     /// Fails the calls that have passed their deadline. If the node has had no leader for too long, also fails the calls that
-    /// require a leader.
+    /// require a leader. Retries a queued hash.
     fn expire_calls(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
         let (now, conn) = (cx.now, self.conn());
         let is_leader_lost = now.since(conn.leaderless_since) >= NO_LEADER_TIMEOUT && !cx.is_serving;
         let mut next_deadline = Nanos::MAX;
-        let (mut expired_calls, mut call_count) = (Vec::new(), 0);
+        let (mut expired_calls, mut call_count, mut queued_hash) = (Vec::new(), 0, None);
         for (stream, call) in conn.server.calls_mut() {
             call_count += 1;
             if call.deadline <= now && call.has_client_deadline {
@@ -187,6 +188,10 @@ impl Session {
                 let awaits_leader = call.requires_leader && !cx.is_serving;
                 let timeout = if awaits_leader { conn.leaderless_since.plus(NO_LEADER_TIMEOUT) } else { Nanos::MAX };
                 next_deadline = next_deadline.min(call.deadline).min(timeout);
+                if let Phase::QueuedHash = call.phase {
+                    queued_hash.get_or_insert(stream);
+                    next_deadline = next_deadline.min(now.plus(HASH_POLL_INTERVAL));
+                }
             }
             if let Phase::RangeScan(scan) = &mut call.phase {
                 next_deadline = next_deadline.min(scan.release_if_stalled(now).unwrap_or(Nanos::MAX));
@@ -196,6 +201,9 @@ impl Session {
         // 256 calls, which is 39 ms for 10,000 calls.
         conn.next_timeout = next_deadline.max(now.plus(Nanos::from_millis(call_count / 256)));
         cx.spend(call_count as usize * quorate_base::work::RECORD_COST / 8);
+        if let Some(stream) = queued_hash {
+            self.retry_hash(door, cx, stream);
+        }
         for (stream, rejection) in expired_calls {
             if self.conn().server.is_response_complete(stream) {
                 continue;

@@ -144,7 +144,7 @@ impl quorate_door::Server for Server {
         config.jwt = jwt?.map(Arc::new);
         config.secret.as_chunks_mut::<8>().0.iter_mut().for_each(|word| *word = (host.random)().to_le_bytes());
         config.scan_queue = Some(Arc::new(JobQueue::new(0, host.edge_count)));
-        config.hash_bytes_max = Arc::new(host.forward_budget.limit());
+        config.hash_bytes_max = host.forward_budget.limit();
         let passwords = JobQueue::new(config.password_cost, host.edge_count);
         let (connection_counts, metrics, activity) = Default::default();
         Ok(Server { config: Arc::new(config), connection_counts, passwords: Arc::new(passwords), metrics, activity })

@@ -72,20 +72,29 @@ impl Usage {
         if !self.is_enforced || self.cascade_steps <= steps_max {
             return Ok(());
         }
+        let flag = if steps_max < CASCADE_STEPS_MAX { " (--max-atomic-records)" } else { "" };
         Err(format!(
-            "only the last operation of a transaction may affect more than {steps_max} records; move this one to the end, or \
-             send it alone"
+            "only the last operation of a transaction may affect more than {steps_max} records{flag}; move this one to the end, \
+             or send it alone"
         ))
     }
 
     /// Fails if an operation, or the end of the session that it locks a key for, would exceed the `WorkLimits`.
     pub fn check_atomic_limit(&self, state: &State, op: &Op<'_>) -> Result<(), OpError> {
+        let session_count = |node| state.table(TableId::SessionBindings).count_prefix(&key(&[node, "", ""]));
         let record_count = || match *op {
             Op::Key(Verb::DeleteTree, prefix, _) => state.table(TableId::Keys).count_prefix(prefix),
             Op::Key(Verb::Lock, key, entry) => {
                 let (locks, session) = (state.table(TableId::SessionLocks), entry.session.unwrap_or_default());
-                if locks.contains(&[&session[..], key].concat()) { 0 } else { locks.count_prefix(&session) + 1 }
+                if locks.contains(&[&session[..], key].concat()) {
+                    0
+                } else {
+                    // One failed check can end all sessions of a node, so they share the limit.
+                    (locks.count_prefix(&session) + 1)
+                        * state.session(&session).map_or(1, |session| session_count(session.node))
+                }
             }
+            Op::CreateSession(_, session) => session_count(session.node) + 1,
             Op::Node(Verb::Delete | Verb::DeleteCas, node) => {
                 let tables = [TableId::Services, TableId::Checks, TableId::SessionBindings];
                 tables.map(|table| state.table(table).count_prefix(&key(&[node.name, ""]))).iter().sum()
@@ -96,7 +105,9 @@ impl Usage {
             return Ok(());
         }
         let max = self.limits.atomic_records_max;
-        Err(format!("a request or a session may affect at most {max} records (--max-atomic-records); split it"))
+        Err(format!(
+            "a request, or the sessions of a node, may affect at most {max} records (--max-atomic-records); split it"
+        ))
     }
 
     /// Appends the entries whose keys start with `prefix` to `results`, except those that the caller may not read.

@@ -191,9 +191,10 @@ impl Kv {
     pub(super) fn large_revision_deadline(&self) -> Nanos {
         let quota = Some(self.maintenance.policy.quota).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
         let bytes_max = (self.leader.history_space_bytes.min(quota) / 4).min(LARGE_REVISION_BYTES);
+        let may_fill_a_lease = self.limits.atomic_records_max > 0 && !self.store.tombstones.is_empty();
         match self.leader.large_revision {
             _ if !self.is_fully_compacted() || self.is_freeing_history => Nanos::MAX,
-            _ if self.freeable_bytes() <= bytes_max => Nanos::MAX,
+            _ if self.freeable_bytes() <= bytes_max && !may_fill_a_lease => Nanos::MAX,
             Some((revision, deadline)) if revision == self.store.revision => deadline,
             _ => Nanos(0),
         }

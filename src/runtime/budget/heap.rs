@@ -21,6 +21,8 @@ const CACHED_BLOCKS_MAX: usize = 128;
 static ALLOCATED: [AtomicI64; 2] = [const { AtomicI64::new(0) }; 2];
 /// The recent peak of the bytes in large allocations.
 static LARGE_PEAK: AtomicI64 = AtomicI64::new(0);
+/// That peak raises the result of `allocated` to at most this many bytes.
+static ESTIMATE_MAX: AtomicI64 = AtomicI64::new(i64::MAX);
 /// The number of allocated bytes above which the heap enters compact mode.
 static COMPACT_THRESHOLD: AtomicI64 = AtomicI64::new(i64::MAX);
 static IS_COMPACT: AtomicBool = AtomicBool::new(false);
@@ -184,10 +186,13 @@ unsafe impl GlobalAlloc for CountingAllocator {
     }
 }
 
-/// Sets the number of allocated bytes at which compact mode starts, and the capacity of the block cache.
-pub fn configure(compact_threshold: u64, cache_bytes: u64) {
+/// Sets the budget of the heap, at half of which compact mode starts, and the capacity of the block cache.
+pub fn configure(heap_bytes: u64, cache_bytes: u64) {
+    let heap_bytes = i64::try_from(heap_bytes).unwrap_or(i64::MAX);
+    // This excess makes the node evict data. A larger one would make it reject writes long after a peak.
+    ESTIMATE_MAX.store(heap_bytes.saturating_add(heap_bytes / 20), Ordering::Relaxed);
     block_cache().bytes_max = usize::try_from(cache_bytes).unwrap_or(usize::MAX);
-    COMPACT_THRESHOLD.store(i64::try_from(compact_threshold).unwrap_or(i64::MAX), Ordering::Relaxed);
+    COMPACT_THRESHOLD.store(heap_bytes / 2, Ordering::Relaxed);
 }
 
 /// Returns the bytes that this process has allocated, or 0 if `CountingAllocator` is not the global allocator. Enters compact
@@ -205,7 +210,7 @@ pub fn allocated() -> u64 {
         COMPACT_THRESHOLD.store(i64::MAX, Ordering::Relaxed);
         enable_compact_mode();
     }
-    (small_bytes + large_bytes.max(peak)).max(0) as u64
+    (small_bytes + peak).min(ESTIMATE_MAX.load(Ordering::Relaxed)).max(small_bytes + large_bytes).max(0) as u64
 }
 
 /// Lowers the recorded peak of large allocations by 1/64. Call this function every few seconds.
@@ -267,6 +272,8 @@ mod tests {
                 CountingAllocator.dealloc(ptr, Layout::from_size_align(size, layout.align()).unwrap());
             }
         }
+        LARGE_PEAK.store(1 << 40, Ordering::Relaxed);
+        assert!(allocated() < 1 << 30, "an old peak must not exceed the budget");
         // SAFETY: each remaining block is freed once, with its own layout.
         live_blocks.into_iter().for_each(|(ptr, layout, _)| unsafe { CountingAllocator.dealloc(ptr, layout) });
         assert_eq!(ALLOCATED[1].load(Ordering::Relaxed), block_cache().bytes as i64);

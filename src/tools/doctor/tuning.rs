@@ -182,7 +182,8 @@ fn interrupts(host: &Host<'_>) -> Finding {
     let cpus = Vec::from_iter(loops.filter_map(|spec| spec.cpu));
     let has_cpu = |range: &str| {
         let bounds = Vec::from_iter(range.split('-').filter_map(|number| number.parse::<usize>().ok()));
-        cpus.iter().any(|cpu| (bounds.first()..=bounds.last()).contains(&Some(cpu)))
+        // Threads that are not pinned can run on any CPU.
+        cpus.is_empty() || cpus.iter().any(|cpu| (bounds.first()..=bounds.last()).contains(&Some(cpu)))
     };
     // The interrupts of a virtio device belong to its parent.
     let dirs = host

@@ -29,7 +29,7 @@ use crate::realm::{
 use crate::services::{auth, members, recipes, status};
 use crate::state::call::{Phase, Request};
 use crate::state::edge::Etcd;
-use crate::state::history_scan::HistoryScan;
+use crate::state::history_scan::{HashPermit, HistoryScan};
 use crate::state::range_scan::{Pass, RangeScan};
 use crate::state::session::Session;
 
@@ -325,10 +325,15 @@ impl Session {
         }
         let (method, message) = (call.method, std::mem::take(&mut call.message));
         let scan_phase = match method {
-            Method::Hash => Phase::HistoryScan(HistoryScan::hash(view, &door.config, 0)?.into()),
-            Method::HashKv => Phase::HistoryScan(
-                HistoryScan::hash(view, &door.config, decode::<HashKvRequest>(&message)?.revision)?.into(),
-            ),
+            Method::Hash | Method::HashKv => {
+                let revision = if method == Method::Hash { 0 } else { decode::<HashKvRequest>(&message)?.revision };
+                let Some(permit) = HashPermit::try_acquire(&door.config) else {
+                    call.message = message;
+                    self.queue_hash(cx, stream);
+                    return Ok(());
+                };
+                Phase::HistoryScan(HistoryScan::hash(view, permit, revision)?.into())
+            }
             Method::Snapshot if self.count_running_snapshots(cx) >= SNAPSHOTS_MAX => return Err(TOO_MANY_REQUESTS),
             Method::Snapshot => Phase::HistoryScan(HistoryScan::snapshot(view, cx).into()),
             _ if method.is_member_change() => {

@@ -11,9 +11,12 @@ use crate::codec::grpc::{TOO_MANY_REQUESTS, code, rpc_error};
 use crate::codec::methods::Method;
 use crate::codec::records::Header;
 use crate::jobs::Caller;
+use crate::realm::request_full_view;
 use crate::state::call::Phase;
 use crate::state::edge::Etcd;
-use crate::state::history_scan::{HistoryPass, HistoryScan, SnapshotExport, compact_revision};
+use crate::state::history_scan::{
+    HASH_POLL_INTERVAL, HashPermit, HistoryPass, HistoryScan, SnapshotExport, compact_revision,
+};
 use crate::state::session::Session;
 
 /// The number of snapshot bytes in one response message. The final checksum is sent in a message of its own.
@@ -41,7 +44,8 @@ impl Session {
         scan.memory_bytes = memory_bytes;
         let caller = Caller { edge_index: door.edge_index, conn: cx.conn, stream };
         match &door.config.scan_queue {
-            _ if !self.can_continue_scan(cx, stream) => self.park(cx, stream),
+            // A hash has no output yet, and must not keep its permit while the client is slow.
+            _ if scan.hash_permit.is_none() && !self.can_continue_scan(cx, stream) => self.park(cx, stream),
             Some(queue) if queue.submit(self.remote_ip, caller, &scan.job) => {}
             Some(_) => return self.reject(cx, stream, &TOO_MANY_REQUESTS),
             None => {
@@ -50,6 +54,22 @@ impl Session {
             }
         }
         self.set_phase(stream, Phase::HistoryScan(scan));
+    }
+
+    pub(crate) fn queue_hash(&mut self, cx: &mut Cx<'_>, stream: u32) {
+        self.set_phase(stream, Phase::QueuedHash);
+        let conn = self.conn();
+        conn.next_timeout = conn.next_timeout.min(cx.now.plus(HASH_POLL_INTERVAL));
+        self.set_alarm(cx);
+    }
+
+    /// Requests a new read view for a queued hash, unless another hash is running.
+    pub(crate) fn retry_hash(&mut self, door: &Etcd, cx: &mut Cx<'_>, stream: u32) {
+        if let Some(call) = self.call(stream).filter(|_| HashPermit::try_acquire(&door.config).is_some()) {
+            call.phase = Phase::Pending;
+            cx.user = call.user;
+            request_full_view(cx, stream.into());
+        }
     }
 
     /// Called when the worker has finished a step.

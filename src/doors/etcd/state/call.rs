@@ -72,6 +72,8 @@ pub(crate) enum Phase {
     Range(RangeOptions),
     RangeScan(Box<RangeScan>),
     HistoryScan(Box<HistoryScan>),
+    /// The call waits, without a read view, until no other hash is running.
+    QueuedHash,
     Recipe(Box<Recipe>),
     /// The caller has passed the permission check. The call awaits the members' names and client URLs.
     Authorized,

@@ -1,7 +1,9 @@
 //! The state of a `Hash`, `HashKV` or `Snapshot` call in progress. `services::maintenance` advances it.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use quorate_base::Nanos;
 use quorate_bolt::records::{self, Change, Pair, Revision, Stored};
 use quorate_bolt::{HashKv, HashStep, LayoutPlanner, Writer};
 use quorate_door::Cx;
@@ -19,8 +21,8 @@ use crate::jobs::Job;
 const CHANGES_PER_TURN: usize = 1_000;
 /// One job of the worker has this many steps of a hash, which cover about a megabyte.
 const HASH_STEPS_PER_JOB: usize = 4;
-/// Concurrent hashes get less and less memory, down to this size, and make more passes.
-const HASH_BYTES_MIN: usize = 1 << 20;
+/// How often a queued hash checks whether it can start.
+pub const HASH_POLL_INTERVAL: Nanos = Nanos(20_000_000);
 /// A job of a snapshot ends when it has this much output.
 const OUTPUT_BYTES_MAX: usize = 512 << 10;
 
@@ -30,8 +32,22 @@ pub struct HistoryScan {
     /// A `Job::Scan`. The edge and the worker use it in turns.
     pub job: Arc<Job>,
     pub memory_bytes: usize,
-    /// Each hash refers to `Config::hash_bytes_max`, whose reference count thus shows how many are running.
-    _budget: Option<Arc<usize>>,
+    pub hash_permit: Option<HashPermit>,
+}
+
+/// The right to use `Config::hash_bytes_max`. A node runs one hash at a time.
+pub struct HashPermit(Arc<Config>);
+
+impl HashPermit {
+    pub fn try_acquire(config: &Arc<Config>) -> Option<HashPermit> {
+        (!config.is_hashing.swap(true, Ordering::Relaxed)).then(|| HashPermit(config.clone()))
+    }
+}
+
+impl Drop for HashPermit {
+    fn drop(&mut self) {
+        self.0.is_hashing.store(false, Ordering::Relaxed);
+    }
 }
 
 /// Computes etcd's `HashKV` of a read view.
@@ -149,7 +165,7 @@ impl HistoryScan {
             view: view.clone(),
             job: Arc::new(Job::Scan(view.clone(), Mutex::new(pass))),
             memory_bytes: 0,
-            _budget: None,
+            hash_permit: None,
         }
     }
 
@@ -159,11 +175,10 @@ impl HistoryScan {
     }
 
     /// Starts a hash of all keys at `revision`, or at the current revision if it is 0.
-    pub fn hash(view: &Arc<ReadView>, config: &Config, revision: u64) -> RpcResult<HistoryScan> {
+    pub fn hash(view: &Arc<ReadView>, permit: HashPermit, revision: u64) -> RpcResult<HistoryScan> {
         let revision = view.resolve_revision(revision)?;
-        let bytes_max = (*config.hash_bytes_max / Arc::strong_count(&config.hash_bytes_max).pow(2)).max(HASH_BYTES_MIN);
-        let pass = HistoryPass::Hash(ViewHasher::new(view, revision, bytes_max).into());
-        Ok(HistoryScan { _budget: Some(config.hash_bytes_max.clone()), ..HistoryScan::new(view, pass) })
+        let pass = HistoryPass::Hash(ViewHasher::new(view, revision, permit.0.hash_bytes_max).into());
+        Ok(HistoryScan { hash_permit: Some(permit), ..HistoryScan::new(view, pass) })
     }
 
     pub fn snapshot(view: &Arc<ReadView>, cx: &Cx<'_>) -> HistoryScan {

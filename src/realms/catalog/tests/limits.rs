@@ -88,3 +88,16 @@ fn many_checks_of_a_node_visit_its_services_once() {
     harness.write(&ids.iter().map(|id| check_op(id, "", "passing")).collect::<Vec<_>>());
     assert!(harness.turns <= 2, "{}", harness.turns);
 }
+
+#[test]
+fn the_sessions_of_a_node_share_the_atomic_limit() {
+    let (mut harness, limits) =
+        (harness_with_keys(0, ""), crate::WorkLimits { atomic_records_max: 4, ..Default::default() });
+    harness.raise_level(crate::level::STORAGE_LEVEL);
+    let envelope = Envelope { realm: RealmId::Core as u8, kind: core::SET_LIMITS, ..Envelope::default() };
+    _ = harness.apply_turn(&Command { envelope, payload: &limits.encode() }, &mut Effects::default());
+    let mut is_accepted = |op| harness.write_with_flags(0, &[op]).0 & REJECTED == 0;
+    assert_eq!([1, 2].map(|id| is_accepted(session_op(id, 1, 0))), [true, true]);
+    assert_eq!(["a", "b", "c"].map(|key| is_accepted(lock_op(Verb::Lock, key, 1))), [true, true, false]);
+    assert_eq!([3, 4, 5].map(|id| is_accepted(session_op(id, 1, 0))), [true, true, false]);
+}
