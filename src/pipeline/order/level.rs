@@ -52,8 +52,10 @@ impl FeatureLevel {
 impl Order {
     pub(super) fn raise_level(&mut self, now: Nanos) {
         self.replica.feature_level = self.level.current();
-        if self.replica.leader_epoch().is_some()
-            && let Some(command) = self.level.propose_next(|next| self.replica.all_support_level(next))
+        // Clients' commands are queued from the election on, so `OLDEST_LEVEL` cannot wait for the epoch's first commit.
+        let all_support = |next| self.replica.leader_epoch().is_some() && self.replica.all_support_level(next);
+        if self.replica.is_leader()
+            && let Some(command) = self.level.propose_next(all_support)
         {
             self.queue.push_internal(now, 1, command);
         }
