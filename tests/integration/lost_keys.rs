@@ -49,7 +49,11 @@ fn drop_lost(node: &Node, text: &str) {
         let listing = run(&mut quorate(&["lost", "--admin", &node.admin_address()])).stdout;
         Some(listing.split_once("--drop ").filter(|_| listing.contains(text))?.1.trim().to_owned())
     });
-    run_ok(&mut quorate(&["lost", "--drop", &id, "--admin", &node.admin_address()]));
+    let output = wait_for("no leadership transfer is in progress", || {
+        let output = run(&mut quorate(&["lost", "--drop", &id, "--admin", &node.admin_address()]));
+        (!output.stderr.contains("leadership transfer")).then_some(output)
+    });
+    assert!(output.status.success(), "{}", output.stderr);
 }
 
 /// Returns the keys below 20 that do not have their values.

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::{Client, Config};
 use quorate_realms::kv::ops::{Delete, Grant, Op, Put};
+use rustix::process::Signal;
 use testkit::etcd::EtcdClient;
 use testkit::zk::{self, ZkClient};
 use testkit::{Cluster, Server, put_op, quorate, run_failing, temp_dir, wait_until};
@@ -131,4 +132,23 @@ fn a_compaction_empties_a_lease_whose_keys_were_deleted_last() {
     client.delete_range(Delete { key: b"k".into(), end: b"l".into(), flags: 0 }).unwrap();
     client.compact(revision + 1).unwrap();
     testkit::poll_until(Duration::from_secs(40), || attach(&mut client, b"c").then_some(())).unwrap();
+}
+
+#[test]
+fn a_leader_without_a_quorum_acknowledges_no_renewal() {
+    let cluster = Cluster::start();
+    let leader = cluster.node(cluster.leader());
+    wait_until("renewals bypass the log", || leader.status()["level"].as_u64() >= Some(5));
+    grant(&mut leader.client(), 600);
+    let signal_followers = |signal| {
+        cluster.nodes().iter().filter(|node| node.id != leader.id).for_each(|node| testkit::signal(node.pid, signal))
+    };
+    let mut etcd = EtcdClient::connect(leader.address("etcd"), None).unwrap();
+    signal_followers(Signal::STOP);
+    std::thread::sleep(Duration::from_millis(20));
+    let renewal = std::thread::spawn(move || etcd.call("/etcdserverpb.Lease/LeaseKeepAlive", &[8, LEASE]).is_ok());
+    std::thread::sleep(Duration::from_secs(1));
+    let is_acknowledged = renewal.is_finished() && renewal.join().unwrap();
+    signal_followers(Signal::CONT);
+    assert!(!is_acknowledged);
 }
