@@ -13,8 +13,6 @@ use super::OrderLimits;
 
 /// The next snapshot is due when the log has grown by this multiple of the last snapshot's size.
 const LOG_TO_SNAPSHOT_RATIO: u64 = 6;
-/// The growth of the log after which a very small state gets a checkpoint.
-const EARLY_CHECKPOINT_BYTES: u64 = 64 << 20;
 
 #[derive(Debug, Default)]
 pub struct SnapshotTracker {
@@ -97,8 +95,6 @@ impl SnapshotTracker {
         let scaled_bytes = (LOG_TO_SNAPSHOT_RATIO * last_size).saturating_sub(limits.snapshot_bytes / 4 * 3);
         let threshold = limits.snapshot_bytes.max(scaled_bytes).min(limits.snapshot_bytes_max);
         let threshold = threshold.min(limits.replay_bytes.max(last_size));
-        // A cheap checkpoint comes early, because a recycled segment is faster than a new one.
-        let threshold = threshold.min(EARLY_CHECKPOINT_BYTES.max(2 * LOG_TO_SNAPSHOT_RATIO * last_size));
         self.log_bytes - self.log_positions.back().map_or(0, |&(_, bytes)| bytes) > threshold
     }
 

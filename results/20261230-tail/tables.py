@@ -1,0 +1,75 @@
+#!/usr/bin/env python3
+"""Writes tables.md from the raw files."""
+
+import json
+import re
+from collections import Counter
+from pathlib import Path
+from statistics import median
+
+HERE = Path(__file__).parent
+FILES = {path.stem: list(map(json.loads, open(path))) for path in sorted(HERE.glob("*.jsonl"))}
+RIVALS, P50, P999 = ["dragonboat-merged", "aeron-yield"], "p50_us", "p999_us"
+
+
+def figure(file, key, load, system="quorate", summary=median):
+    return summary(row[key] for row in FILES[file] if (row["load"], row["system"]) == (load, system))
+
+
+def against_rivals(what, key, load, wanted):
+    """If the hollow cluster misses the target, 1.2 times its figure meets it."""
+    rival = min(figure("writes", key, load, system) for system in RIVALS)
+    floor = figure("writes", key, load, "hollow") / rival
+    return what, wanted, figure("writes", key, load) / rival, floor
+
+
+def targets():
+    for rate in [10_000, 50_000]:
+        yield against_rivals(f"p99.9 at {rate:,} writes/s over the better rival's", P999, str(rate), 0.5)
+    for load, age in [("half-new", "new"), ("half", "warm")]:
+        ratio = figure("writes", P999, load) / figure("writes", P999, "half", "hollow")
+        yield f"p99.9 at half of the highest rate over the hollow cluster's, {age}", 2, ratio
+    yield against_rivals("lone write p50 over the better rival's", P50, "lone", 0.6)
+    yield "lone write p50 over the hollow cluster's", 1.1, figure("writes", P50, "lone") / figure("writes", P50, "lone", "hollow")
+    yield "the same with early checkpoints", 1.1, figure("lone", P50, "now") / figure("lone", P50, "now", "hollow")
+    polled, asleep = (figure("polling", P50, f"--busy-poll-us={time}") for time in [200, 0])
+    yield "lone local read p50 with busy polling over that without", 0.7, polled / asleep
+    yield "slowest write of all rounds while 1.5 M keys are deleted, ms", 50, figure("deletion", "max_us", "delete", summary=max) / 1000
+    stalls = re.findall(r"^ +([\d.]+) ", (HERE / "cost-search.txt").read_text(), re.M)
+    yield "longest stall that the cost search finds on a million keys, ms", 300, max(map(float, stalls))
+    ratio = figure("checkpoints", P999, "checkpoints") / figure("checkpoints", P999, "none")
+    yield "p99.9 beside large checkpoints of 4.4 GB over that beside small ones", None, ratio
+    yield "lease renewal p50 over etcd's", 2, figure("renewals", P50, "renew") / figure("renewals", P50, "renew", "etcd")
+    ours, *others = (figure("starts", "ready_s", "kill", system) for system in ["quorate-1", "zookeeper", "etcd"])
+    yield "time until ready after a kill, over the better of ZooKeeper and etcd", 1, ours / min(others)
+    runs = [row["series"] for row in FILES["writes"] if (row["load"], row["system"]) == ("10000", "quorate")]
+    first, later = (median(second["p99_us"] for run in runs for second in run[part]) for part in [slice(10), slice(10, 30)])
+    yield "p99 of a typical second at 10,000 writes/s, in the first ten over later", None, first / later
+
+
+def table(title, columns, rows):
+    cell = lambda value: "" if value is None else f"{value:,.{2 * (value < 100)}f}" if isinstance(value, float) else str(value)
+    lines = [columns, ["---"] * len(columns), *rows]
+    return f"\n## {title}\n\n" + "".join(f"| {' | '.join(map(cell, line))} |\n" for line in lines)
+
+
+def verdict(what, wanted, value, floor=None):
+    by_floor = floor and floor > wanted and value <= 1.2 * floor
+    return what, wanted, value, floor, wanted and ("met" if value <= wanted else "met by the floor" if by_floor else "**missed**")
+
+
+text = "# Tables\n\n[tables.py](tables.py) writes this page, and [the README](README.md) explains it.\n"
+text += table("Targets", ["what", "at most", "measured", "hollow cluster", "result"], [verdict(*target) for target in targets()])
+for load in sorted({row["load"] for row in FILES["causes"]}):
+    causes, counts = [cause for row in FILES["causes"] if row["load"] == load for cause in row["tail"]], Counter()
+    for cause in causes:
+        counts[cause["cause"]] += cause["above_p99"]
+    slowest = lambda name: max(cause["max_us"] for cause in causes if cause["cause"] == name) / 1000
+    rows = [(name, 100 * count / counts.total(), slowest(name)) for name, count in counts.most_common()]
+    text += table(f"Writes above the p99: {load}", ["cause", "share, %", "slowest, ms"], rows)
+for name, rows in FILES.items():
+    columns = "load system round ops_per_s p50_us p99_us p999_us stolen_percent errors nodes_with_checkpoint request_s ready_s"
+    columns = [column for column in columns.split() if any(column in row for row in rows)]
+    rows = sorted(rows, key=lambda row: (row["load"], row["system"]))
+    text += table(f"Every round: {name}", columns, [[row.get(column) for column in columns] for row in rows])
+(HERE / "tables.md").write_text(text)
