@@ -86,6 +86,11 @@ impl DiskSpace {
         Params { segments_max, extra_segments: file_count - segments_max, ..*params }
     }
 
+    /// The space for the page files, while all other files take `other_bytes`.
+    pub fn page_limit(disk_limit: u64, params: &Params, other_bytes: u64) -> u64 {
+        page_file_bytes(disk_limit, params).min(disk_limit.saturating_sub(other_bytes))
+    }
+
     /// The maximum state size for a cluster's only voter. It can exceed `state_limit_for`, because such a node never stores a
     /// peer's state beside its own. One checkpoint writes at most `memory_bytes`, and cleaning keeps the extents in use below 1.4
     /// times the size of the state.

@@ -42,6 +42,10 @@ fn usable_bytes(dir: &Path, used_bytes: u64) -> io::Result<u64> {
 /// Returns the space allocated to the node's own files. Other files in the directory are not counted.
 fn allocated_bytes(dir: &Path) -> u64 {
     let prefixes = ["segment-", "pages-", "snapshot-", "twin-", "super", "spare", "lock", "key"];
+    allocated_bytes_of(dir, &prefixes)
+}
+
+fn allocated_bytes_of(dir: &Path, prefixes: &[&str]) -> u64 {
     let is_node_file = |name: &[u8]| prefixes.iter().any(|prefix| name.starts_with(prefix.as_bytes()));
     let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let files = files.filter(|file| is_node_file(file.file_name().as_bytes()));
@@ -91,7 +95,13 @@ pub fn watch(config: &Config, dir: Arc<DataDir>, params: Params, volume: Arc<Vol
         // On failure, keep the previous measurement.
         let Ok((limit, used_bytes)) = measure(dir.path(), configured_limit) else { return };
         let checkpoint_count = Some(volume.checkpoints.completed.read());
-        if reserved_at != checkpoint_count && dir.reserve_pages((limit / 32).min(CHECKPOINT_RESERVE_MAX)).is_ok() {
+        let reserve_bytes = (limit / 32).min(CHECKPOINT_RESERVE_MAX);
+        if let Some(limit) = configured_limit {
+            let other_bytes = used_bytes.saturating_sub(allocated_bytes_of(dir.path(), &["pages-"]));
+            let page_limit = DiskSpace::page_limit(limit, &params, other_bytes);
+            volume.page_limit.set(page_limit.saturating_sub(reserve_bytes).max(1));
+        }
+        if reserved_at != checkpoint_count && dir.reserve_pages(reserve_bytes).is_ok() {
             reserved_at = checkpoint_count;
         }
         volume.disk_limit.set(limit);

@@ -12,13 +12,13 @@ use quorate_base::ports::File;
 use quorate_base::{Block, ClusterId, Index, Nanos, checksum};
 use quorate_journal::message::{Base, CheckpointPacing};
 use quorate_journal::pages::{Extent, Root, locate};
-use quorate_observe::IoPacer;
 use roots::RootFiles;
 use slots::Slots;
 
 use crate::disk::{DiskQueue, Op, OpResult, Request};
 use crate::message::StorageOut;
 use crate::snapshot_files::PageFiles;
+use crate::volume::VolumeStats;
 
 /// The maximum number of extents being written or verified at once. It is small, because a write to the log may queue behind all
 /// of them on the disk.
@@ -33,6 +33,8 @@ const DISK_BYTES_PER_SEC: u64 = 256 << 20;
 const FREQUENT_BYTES_PER_SEC: u64 = 16 << 20;
 /// The same for any other checkpoint.
 const RARE_BYTES_PER_SEC: u64 = 128 << 20;
+/// After this many checkpoints in a row have failed at the disk limit, the next may exceed it. Only a checkpoint can then free space.
+const FAILURES_AT_LIMIT_MAX: u8 = 3;
 
 /// An operation on a page file or a root file.
 #[derive(Clone, Copy, Debug)]
@@ -75,8 +77,9 @@ pub struct PageWriter {
     pub is_stopping: bool,
     /// Whether a write has found the file system full since the last root was sealed.
     is_disk_full: bool,
+    failures_at_limit: u8,
     pub outbox: Vec<StorageOut>,
-    pub pacer: Arc<IoPacer>,
+    pub volume: Arc<VolumeStats>,
 }
 
 /// The checkpoint that is being written.
@@ -138,8 +141,9 @@ impl PageWriter {
             attempt_id: 0,
             is_stopping: false,
             is_disk_full: false,
+            failures_at_limit: 0,
             outbox: Vec::new(),
-            pacer: Arc::default(),
+            volume: Arc::default(),
         }
     }
 
@@ -264,13 +268,14 @@ impl PageWriter {
     pub fn poll(&mut self, now: Nanos, disk: &mut DiskQueue) -> Nanos {
         self.write_root();
         self.root_files.submit(disk);
+        self.volume.page_bytes.set(self.slots.allocated_count() * self.extent_bytes);
         let Some(attempt) = &mut self.attempt else {
             self.discard_next(disk);
             return Nanos::MAX;
         };
         while self.slots.busy.len() < EXTENTS_IN_FLIGHT_MAX && !attempt.queue.is_empty() && !self.is_changing_file {
             let due_count = if self.is_stopping { u64::MAX } else { attempt.due_count(self.extent_bytes) };
-            let pause = self.pacer.pause_after(now, Nanos::for_bytes(self.extent_bytes, DISK_BYTES_PER_SEC));
+            let pause = self.volume.pacer.pause_after(now, Nanos::for_bytes(self.extent_bytes, DISK_BYTES_PER_SEC));
             if due_count == 0 && attempt.next_write_at > now {
                 return attempt.next_write_at;
             }
@@ -278,6 +283,16 @@ impl PageWriter {
                 break;
             }
             attempt.next_write_at = now.plus(attempt.idle_interval(self.extent_bytes).plus(pause));
+            let page_limit = self.volume.page_limit.read();
+            let is_at_limit = page_limit > 0 && (self.slots.allocated_count() + 1) * self.extent_bytes > page_limit;
+            if is_at_limit && self.slots.must_grow() && self.failures_at_limit < FAILURES_AT_LIMIT_MAX {
+                self.slots.refresh(&attempt.extents);
+                if self.slots.must_grow() {
+                    attempt.queue.clear();
+                    self.fail_at_limit();
+                    return now;
+                }
+            }
             let (file, offset) = locate(self.slots.next_free(), self.extent_bytes);
             if !self.page_files.contains(&file) {
                 self.is_changing_file = true;
@@ -381,7 +396,22 @@ impl PageWriter {
         }
     }
 
+    fn fail_at_limit(&mut self) {
+        self.failures_at_limit += 1;
+        self.set_disk_full(true);
+        self.fail(&match self.failures_at_limit {
+            FAILURES_AT_LIMIT_MAX => {
+                "no space can be freed, so the next checkpoint may exceed --disk; raise that limit"
+            }
+            _ => "the data directory has reached its limit (--disk)",
+        });
+    }
+
     fn set_disk_full(&mut self, is_full: bool) {
+        self.volume.lacks_page_space.set(is_full.into());
+        if !is_full {
+            self.failures_at_limit = 0;
+        }
         if std::mem::replace(&mut self.is_disk_full, is_full) != is_full {
             self.outbox.push(StorageOut::DiskFull(is_full));
         }

@@ -85,7 +85,7 @@ impl Storage {
         channels: StorageChannels,
     ) -> Storage {
         let mut pages = PageWriter::new(cluster, config.extent_bytes, files);
-        pages.pacer = config.volume.pacer.clone();
+        pages.volume = config.volume.clone();
         Storage {
             disk: DiskQueue::default(),
             disk_events: VecDeque::new(),

@@ -75,6 +75,12 @@ pub struct VolumeStats {
     /// The size limit of the data directory, in bytes.
     pub disk_limit: Counter,
     pub used_bytes: Counter,
+    /// The size of the page files, without their known holes.
+    pub page_bytes: Counter,
+    /// The space that `--disk` leaves for the page files, or 0 without that limit.
+    pub page_limit: Counter,
+    /// 1 from a checkpoint that has run out of space until one succeeds.
+    pub lacks_page_space: Counter,
     /// The size in bytes of the largest state that fits within `disk_limit`.
     pub state_limit: Counter,
     /// Replaces `state_limit` if it is larger and `is_sole_voter` is 1.

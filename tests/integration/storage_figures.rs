@@ -129,8 +129,17 @@ fn a_node_at_its_budget_hashes_a_gigabyte() {
     let mut server = Server::new(&dir.join("node"));
     server.set("memory", "256M").listen("etcd").start();
     write_batches(&mut server.client(), 1_000_000, 1024);
-    let stream = testkit::connect(server.address("etcd"), None, Duration::from_secs(60)).unwrap();
-    assert_eq!(testkit::http::request_on(stream, "POST /v3/maintenance/hashkv", "", b"{}").unwrap().status, 200);
+    let hash = || {
+        let stream = testkit::connect(server.address("etcd"), None, Duration::from_secs(60)).unwrap();
+        assert_eq!(testkit::http::request_on(stream, "POST /v3/maintenance/hashkv", "", b"{}").unwrap().status, 200);
+    };
+    std::thread::scope(|scope| {
+        let (hashes, mut client) = (scope.spawn(|| (0..4).for_each(|_| hash())), server.client());
+        while !hashes.is_finished() {
+            client.put(b"other", &[0; 1024]).unwrap();
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    });
     assert!(server.memory_kib("VmHWM") >> 10 <= 294);
 }
 
@@ -148,7 +157,7 @@ fn watches_keep_the_budget() {
     assert!(peak_mib <= 184);
 }
 
-/// Fills three disks, overwrites random keys while a member is down, and lets that member fetch the state.
+/// Fills three disks, overwrites random keys while a member is down, lets that member fetch the state, and deletes everything.
 #[test]
 #[ignore = "manual: needs an optimised server"]
 fn the_state_takes_two_fifths_of_the_disk() {
@@ -181,6 +190,13 @@ fn the_state_takes_two_fifths_of_the_disk() {
         measure();
         cluster.node(follower).status()["applied"].as_u64() >= last_index
     });
+    // The log grows again after a deletion, while the page files are still large.
+    client.delete_range(Delete { key: vec![0], end: vec![0], ..Delete::default() }).unwrap();
+    for _ in 0..2_000 {
+        let revision = wait_for_ok("writes resume", || client.put(b"probe", &[0; 400_000]));
+        _ = client.compact(revision);
+        measure();
+    }
     println!(
         "{}",
         json!({ "limit_mb": LIMIT_MB, "keys": key_count, "disk": disk_status, "peak_directory_mb": peak_mb })

@@ -42,12 +42,15 @@ impl LiveStatus {
         self.auth_revision.set(u64::MAX);
     }
 
-    /// Updates the values that describe the applied state. Unchanged permissions are not written again, because the doors
+    /// Updates the values that describe the applied state. Unchanged values are not written again, because the doors
     /// read them for every request.
     pub fn publish(&self, machine: &Machine) {
-        self.kv_revision.set(machine.kv().revision());
         let revision = if machine.kv().is_auth_enabled() { machine.kv().auth_revision() } else { 0 };
-        for (counter, value) in [(&self.auth_revision, revision), (&self.has_acls, machine.tree().has_acls().into())] {
+        for (counter, value) in [
+            (&self.auth_revision, revision),
+            (&self.has_acls, machine.tree().has_acls().into()),
+            (&self.kv_revision, machine.kv().revision()),
+        ] {
             if counter.read() != value {
                 counter.set(value);
             }

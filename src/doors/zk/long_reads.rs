@@ -14,6 +14,9 @@ use super::queue::{QueuedRequest, RequestState};
 use super::session::Session;
 use super::{Zk, wire};
 
+/// A large response grows in steps of this size.
+const GROWTH_BYTES: usize = 4 << 20;
+
 /// A connection's long reads, oldest first. The queue is boxed because few connections ever have a long read.
 pub(super) type LongReads = Option<Box<VecDeque<LongRead>>>;
 
@@ -103,15 +106,21 @@ impl Session {
     pub(super) fn step_long_read(&mut self, door: &mut Zk, cx: &mut Cx<'_>) -> bool {
         let Some(reads) = &mut self.long_reads else { return false };
         let read = reads.front_mut().expect("an empty queue is removed");
+        // Doubling a large buffer could exceed the memory for clients, although the response fits.
+        if read.reply.len() > GROWTH_BYTES && read.reply.capacity() - read.reply.len() < GROWTH_BYTES / 2 {
+            read.reply.reserve_exact(GROWTH_BYTES);
+        }
         if read.view.read_step(&read.query, &mut read.budget, &mut read.reply) == Progress::Pending {
             return true;
         }
-        let LongRead { xid, opcode, reply, queued_output, close_reason, .. } = reads.pop_front().expect("not empty");
+        let LongRead { xid, opcode, mut reply, queued_output, close_reason, .. } =
+            reads.pop_front().expect("not empty");
         if reads.is_empty() {
             self.long_reads = None;
         }
-        let reply = door.audit_reply(self, cx.now, opcode, &reply);
-        wire::write_reply(cx.out(), xid, reply);
+        let reply_len = door.audit_reply(self, cx.now, opcode, &reply).len();
+        reply.truncate(reply_len);
+        wire::move_reply(cx.out(), xid, reply);
         cx.out().extend_from_slice(&queued_output);
         if let Some(reason) = close_reason {
             cx.close(reason);

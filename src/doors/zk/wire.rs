@@ -117,6 +117,18 @@ pub fn write_reply(out: &mut Vec<u8>, xid: i32, reply: &[u8]) {
     out.extend_from_slice(reply);
 }
 
+/// Like `write_reply`, but reuses the buffer of `reply` if that is the larger one.
+pub fn move_reply(out: &mut Vec<u8>, xid: i32, mut reply: Vec<u8>) {
+    if reply.len() <= out.capacity() {
+        return write_reply(out, xid, &reply);
+    }
+    out.put_i32(4 + reply.len() as i32);
+    out.put_i32(xid);
+    reply.reserve_exact(out.len());
+    reply.splice(..0, out.drain(..));
+    *out = reply;
+}
+
 /// The error code in a reply of the realm.
 pub fn error_code(reply: &[u8]) -> i32 {
     reply.get(8..12).map_or(0, |err| i32::from_be_bytes(err.try_into().expect("four bytes")))

@@ -97,6 +97,8 @@ pub(super) struct Paging {
     is_evicting: bool,
     /// The number of sweeps left before eviction pauses.
     remaining_sweeps: u8,
+    /// Whether eviction skips the leaves that read views share.
+    skips_shared: bool,
     has_warned_about_memory: bool,
     /// The offsets of the lost leaves. Commands wait for them, but queries do not.
     lost_offsets: BTreeSet<u64>,
@@ -341,12 +343,23 @@ impl Apply {
     fn find_cold_leaves(&mut self) -> bool {
         let (threshold, limits, paging) = (self.eviction_threshold(), &self.checkpoint_config.limits, &mut self.paging);
         let (excess_bytes, mut cold) = ((limits.memory_used)().saturating_sub(threshold), ColdLeaves::default());
-        if excess_bytes == 0 || paging.is_evicting || paging.remaining_sweeps == 0 {
+        if excess_bytes == 0 || paging.is_evicting {
             return false;
         }
+        // A shared leaf stays in memory until its views end. Evict only as many of these as the budget will then require.
+        cold.skips_shared =
+            limits.memory_budget > 0 && self.reads.issued_views.retained_bytes(&self.machine) >= excess_bytes;
+        if std::mem::replace(&mut paging.skips_shared, cold.skips_shared) && !cold.skips_shared {
+            paging.resume_eviction();
+        }
+        if paging.remaining_sweeps == 0 {
+            return false;
+        }
+        // The short views of the edges must be closed, or all leaves would appear shared.
+        let machine = if cold.skips_shared { &mut *self.machine } else { self.machine.unshared_mut() };
         for _ in 0..(excess_bytes / EXCESS_BYTES_PER_NODE).clamp(EVICTION_NODES_MIN, EVICTION_NODES_MAX) {
             // Stop at the end of a sweep, so that one call never visits a leaf twice.
-            let is_sweep_done = self.checkpoints.saved_tables.find_cold(self.machine.unshared_mut(), &mut cold);
+            let is_sweep_done = self.checkpoints.saved_tables.find_cold(machine, &mut cold);
             paging.remaining_sweeps -= u8::from(is_sweep_done);
             if is_sweep_done || cold.bytes >= excess_bytes || cold.count() >= EVICTIONS_PER_TURN {
                 break;
@@ -358,6 +371,7 @@ impl Apply {
             return false;
         }
         if paging.remaining_sweeps == 0
+            && !paging.skips_shared
             && limits.memory_budget > 0
             && limits.excess_bytes() > 0
             && !std::mem::replace(&mut paging.has_warned_about_memory, true)

@@ -1,7 +1,8 @@
-//! Limits the old pages that read views keep in memory.
+//! Limits the old pages that read views keep in memory and on disk.
 //!
 //! Read views share these pages, so no single connection can be charged for them. The apply stage first tries to make room by
-//! evicting leaves. If eviction frees too little, the edges disconnect the readers of old read views.
+//! evicting leaves. If eviction frees too little, the edges disconnect the readers of old read views. They also do that if a
+//! checkpoint runs out of space, because a view keeps the extents of an older one.
 
 use std::sync::Arc;
 
@@ -23,6 +24,15 @@ struct IssuedView {
     realm: u8,
     /// `Machine::superseded_bytes` when the read view was taken. It is `None` if the state has since been replaced.
     superseded_bytes: Option<u64>,
+    /// The number of checkpoints that were complete at the first check of this view. `None` until then.
+    checkpoint_count: Option<u64>,
+}
+
+impl IssuedView {
+    /// An upper bound of the old pages that the view keeps in memory.
+    fn retained_bytes(&self, machine: &Machine) -> Option<u64> {
+        Some(machine.superseded_bytes(self.realm).abs_diff(self.superseded_bytes?))
+    }
 }
 
 /// The read views that the edges have received.
@@ -44,11 +54,21 @@ impl IssuedViews {
             self.views.reserve(self.views.len());
         }
         let view = Arc::<T>::downgrade(view);
-        self.views.push(IssuedView { view, realm, superseded_bytes: Some(machine.superseded_bytes(realm)) });
+        self.views.push(IssuedView {
+            view,
+            realm,
+            superseded_bytes: Some(machine.superseded_bytes(realm)),
+            checkpoint_count: None,
+        });
     }
 
     pub fn is_empty(&self) -> bool {
         self.views.is_empty()
+    }
+
+    /// The memory that the end of the oldest view may free.
+    pub fn retained_bytes(&self, machine: &Machine) -> u64 {
+        self.views.first().and_then(|entry| entry.retained_bytes(machine)).unwrap_or(0)
     }
 
     pub fn on_state_replaced(&mut self) {
@@ -59,7 +79,7 @@ impl IssuedViews {
 impl Apply {
     pub(super) fn revoke_views(&mut self) {
         let IssuedViews { views, next_check_at } = &mut self.reads.issued_views;
-        let limits = &self.checkpoint_config.limits;
+        let (limits, volume) = (&self.checkpoint_config.limits, &self.checkpoint_config.volume);
         if views.is_empty() || self.now < *next_check_at {
             return;
         }
@@ -67,14 +87,13 @@ impl Apply {
         views.retain(|entry| entry.view.strong_count() > 0);
         let threshold_bytes = limits.memory_budget / MEMORY_DIVISOR;
         // Simulations set the memory budget to 0 in order to evict all leaves. That must not revoke any views.
-        if threshold_bytes == 0 || limits.excess_bytes() <= threshold_bytes {
-            return;
-        }
-        let is_old = |entry: &&IssuedView| {
-            let growth_since = |baseline| self.machine.superseded_bytes(entry.realm).abs_diff(baseline);
-            entry.superseded_bytes.is_none_or(|baseline| growth_since(baseline) > threshold_bytes)
-        };
-        let old_views = Vec::from_iter(views.iter().filter(is_old).map(|entry| entry.view.clone()));
+        let needs_memory = threshold_bytes > 0 && limits.excess_bytes() > threshold_bytes;
+        let (needs_disk, checkpoint_count) = (volume.lacks_page_space.read() > 0, volume.checkpoints.completed.read());
+        let old_views = Vec::from_iter(views.iter_mut().filter_map(|entry| {
+            let holds_memory = entry.retained_bytes(&self.machine).is_none_or(|bytes| bytes > threshold_bytes);
+            let holds_checkpoint = *entry.checkpoint_count.get_or_insert(checkpoint_count) < checkpoint_count;
+            (needs_memory && holds_memory || needs_disk && holds_checkpoint).then(|| entry.view.clone())
+        }));
         if !old_views.is_empty() {
             let revoked_views = Arc::new(RevokedViews::new(old_views));
             // Skip edges whose channel is nearly full. The next check sends them the revoked views.

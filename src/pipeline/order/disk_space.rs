@@ -44,6 +44,16 @@ impl SpaceMonitor {
         self.lacks_segment_space || self.lacks_checkpoint_space
     }
 
+    /// The size of the state for which the log leaves room. The page files stay large for a while after a deletion.
+    fn planned_state_size(&self) -> u64 {
+        self.state_size.max(self.volume.page_bytes.read() / 8 * 3)
+    }
+
+    /// Whether the log is smaller than planned, because the page files are far larger than the state.
+    pub fn do_pages_crowd_log(&self) -> bool {
+        self.ceded_segments > 0 && self.planned_state_size() / 2 > self.state_size
+    }
+
     pub fn set_log_full(&mut self, now: Nanos, is_log_full: bool) {
         if is_log_full && self.volume.checkpoints.lost_ranges.read() > 0 {
             tracing::error!("the log is full, and lost data may prevent a checkpoint; see `quorate lost`");
@@ -117,7 +127,7 @@ impl Order {
     /// Adapts the size of the log to the space that the state leaves.
     pub(super) fn fit_log(&mut self) {
         let disk_limit @ 1.. = self.disk_space.volume.disk_limit.read() else { return };
-        let params = DiskSpace::fit_log(disk_limit, &self.limits.log_params, self.disk_space.state_size);
+        let params = DiskSpace::fit_log(disk_limit, &self.limits.log_params, self.disk_space.planned_state_size());
         let ceded_segments = self.limits.log_params.files_max() - params.files_max();
         if std::mem::replace(&mut self.disk_space.ceded_segments, ceded_segments) != ceded_segments {
             let OrderLimits { snapshot_bytes_max, retained_bytes, transfer_retained_bytes, .. } =

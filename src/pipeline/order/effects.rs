@@ -176,18 +176,18 @@ impl Order {
         }
         let (lagging_floor, transfer_floor) = self.snapshots.compaction_floors(&self.limits);
         self.replica.set_retention_floors(lagging_floor, transfer_floor);
-        // When the log is full, retain nothing for lagging members. They must fetch a snapshot instead.
+        // When space runs out, retain nothing for lagging members. They must fetch a snapshot instead.
+        let lacks_space = self.disk_space.is_log_full || self.disk_space.lacks_checkpoint_space;
         let OrderLimits { retained_batches, retained_bytes, .. } = self.limits;
         let retained_bytes = retained_bytes.min(RETAINED_BYTES_MAX);
-        let retained_batches =
-            if self.disk_space.is_log_full || self.reclaimer.is_active || self.disk_space.ceded_segments > 0 {
-                0
-            } else {
-                self.replica.log().tail_len_within(retained_batches, retained_bytes)
-            };
+        let retained_batches = if lacks_space || self.reclaimer.is_active || self.disk_space.ceded_segments > 0 {
+            0
+        } else {
+            self.replica.log().tail_len_within(retained_batches, retained_bytes)
+        };
         // Compact the log by moving its base to a newer checkpoint.
         if !self.snapshots.is_rebasing()
-            && let Some(base) = self.replica.next_base(retained_batches, !self.disk_space.is_log_full)
+            && let Some(base) = self.replica.next_base(retained_batches, !lacks_space)
         {
             self.replica.rebase(now, base);
             self.execute_effects(now);

@@ -113,7 +113,7 @@ impl Order {
             self.execute_effects(now);
         }
         // A transfer or a backup may release an old checkpoint after the last round.
-        if is_due || self.reclaimer.has_excess {
+        if is_due || self.reclaimer.has_excess || self.disk_space.do_pages_crowd_log() {
             self.send_to_storage(StorageIn::Reclaim);
         }
     }

@@ -105,7 +105,13 @@ impl ModelOracle {
         }
         for command in Command::decode_all(batch.body()) {
             if self.accept_sequence(&command) {
-                match RealmId::from_byte(command.envelope.realm) {
+                let (realm, level) = (RealmId::from_byte(command.envelope.realm), self.level);
+                ensure!(
+                    level >= quorate_realms::machine::OLDEST_LEVEL
+                        || !matches!(realm, Some(RealmId::Kv | RealmId::Tree)),
+                    "49: batch {index} has a client's command at feature level {level}"
+                );
+                match realm {
                     Some(RealmId::Core) => self.on_core(header.ticks, &command)?,
                     Some(RealmId::Kv) => self.on_kv(header.ticks, &command)?,
                     Some(RealmId::Tree) => {

@@ -69,7 +69,7 @@ impl Script<'_> {
 
     fn send_kv_commands(&mut self) -> Result<()> {
         self.write(Op::Grant(Grant { lease: 1, ttl_s: 1_000 }))?;
-        for (group, lease) in (0..GROUP_COUNT).map(|group| (group, 0)).chain((0..50).map(|group| (group, 1))) {
+        for (group, lease) in [0, 1].into_iter().flat_map(|lease| (0..GROUP_COUNT).map(move |group| (group, lease))) {
             let ops = group_keys(group).map(|key| Op::Put(Put { key, lease, ..Put::default() })).collect();
             self.submit(RealmId::Kv, ops::WRITE, &Write { ops }.encode())?;
         }

@@ -65,6 +65,8 @@ pub struct ColdLeaves {
     pub(super) leaf_refs: Vec<Option<LeafRef>>,
     /// The total size of the leaves.
     pub bytes: u64,
+    /// Whether to leave out the leaves that a view shares.
+    pub skips_shared: bool,
 }
 
 impl ColdLeaves {

@@ -176,7 +176,7 @@ impl SavedTables {
         let mut ids = self.saved_generations.keys().copied().enumerate().skip(position);
         let Some((position, id)) = ids.find(|(_, id)| parts.table(*id).is_attached()) else { return true };
         let next_key = self.saved_generation(id, parts).and_then(|saved_generation| {
-            parts.table(id).find_cold(&key, saved_generation, |first_key, bytes| {
+            parts.table(id).find_cold(&key, saved_generation, cold.skips_shared, |first_key, bytes| {
                 cold.keys.push(&id, first_key);
                 cold.bytes += bytes as u64;
             })

@@ -254,19 +254,31 @@ impl Table {
         &self,
         key: &[u8],
         saved_generation: u32,
+        skips_shared: bool,
         mut visit: impl FnMut(Key<'_>, usize),
     ) -> Option<Vec<u8>> {
         let ((leaves, next_key), mut pages) = (self.leaves_from(key), Vec::new());
+        let leaves = if skips_shared && self.is_path_shared(key) { &[] } else { leaves };
         for leaf in leaves.iter().filter_map(Leaf::resident) {
             if leaf.is_used.load(Ordering::Relaxed) {
                 leaf.is_used.store(false, Ordering::Relaxed);
-            } else if leaf.generation <= saved_generation {
+            } else if leaf.generation <= saved_generation && (!skips_shared || leaf.page.is_unique()) {
                 super::prefetch_line(leaf.page[..].as_ptr());
                 pages.push(PageView(&leaf.page));
             }
         }
         pages.into_iter().filter(|page| page.count() > 0).for_each(|page| visit(page.key(0), page.0.len()));
         next_key.map(<[u8]>::to_vec)
+    }
+
+    /// Whether a view shares an inner node on the path to `key`, and thus all leaves below it.
+    fn is_path_shared(&self, key: &[u8]) -> bool {
+        let Node::Inner(root) = &self.root else { return false };
+        let mut path = std::iter::successors(Some(root), |node| match &node.children {
+            Children::Leaves(_) => None,
+            Children::Inners(inners) => Some(&inners[node.find(key)]),
+        });
+        path.any(|node| !node.is_unique())
     }
 
     /// Replaces the leaf that begins with `key` by `leaf_ref`, its place on disk. Keeps a leaf that is changed or in use.

@@ -79,6 +79,16 @@ impl Slots {
         Some(slots)
     }
 
+    /// The number of slots that take disk space.
+    pub fn allocated_count(&self) -> u64 {
+        u64::from(self.count) - self.holes.len() as u64
+    }
+
+    /// Whether the next slot needs more disk space.
+    pub fn must_grow(&self) -> bool {
+        self.free.is_empty()
+    }
+
     /// The slot that `allocate` will return.
     pub fn next_free(&self) -> u32 {
         self.free.last().or(self.holes.first()).copied().unwrap_or(self.count)

@@ -128,3 +128,16 @@ fn extents_are_written_at_the_minimum_rate_or_as_the_log_demands() {
     harness.settle();
     assert_eq!(harness.pages.written_bytes(), 5 * EXTENT_BYTES);
 }
+
+#[test]
+fn the_page_files_exceed_their_limit_only_as_a_last_resort() {
+    let mut harness = Harness::new();
+    harness.pages.volume.page_limit.set(2 * EXTENT_BYTES);
+    for (index, is_sealed, slot_count) in [(1, false, 2), (2, false, 2), (3, false, 2), (4, true, 3), (5, false, 3)] {
+        harness.pages.begin(Nanos(0), Base { index: Index(index), ..Base::default() }, None, None);
+        (0..3).for_each(|number| harness.pages.push(number, Block::from_slice(&[1; EXTENT_BYTES as usize])));
+        harness.pages.finish(vec![0, 1, 2], Vec::new());
+        assert_eq!((harness.settle(), harness.pages.slots.allocated_count()), (Some(is_sealed), slot_count));
+        assert_eq!(harness.pages.volume.lacks_page_space.read(), u64::from(!is_sealed));
+    }
+}
