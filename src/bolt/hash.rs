@@ -7,7 +7,7 @@
 //! The hash is one CRC over the changes in the order of their revisions. CRCs can be combined, so the changes may arrive in any order.
 //! Only the CRC and the length of each value are kept and sorted. If even these exceed the memory, the caller makes several passes.
 
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
 use quorate_base::checksum::{crc32c, crc32c_append};
@@ -18,18 +18,36 @@ use super::records::{Change, KEY, Revision};
 const STEP_BYTES: usize = 1 << 20;
 
 /// The revision, the argument `order` of `add`, and the sub-revision.
-type SortKey = (u64, u64, u32);
+type SortKey = (u64, SerialNumber, u32);
 
+/// The low half of a number. Two of them compare correctly if they differ by less than 2^31, as the changes of one revision do.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct SerialNumber(u32);
+
+impl Ord for SerialNumber {
+    fn cmp(&self, other: &SerialNumber) -> Ordering {
+        (self.0.wrapping_sub(other.0) as i32).cmp(&0)
+    }
+}
+
+impl PartialOrd for SerialNumber {
+    fn partial_cmp(&self, other: &SerialNumber) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+const IS_DELETION: u32 = 1 << 31;
+/// Marks a version at or below the compacted revision that is no longer current.
+const IS_SUPERSEDED: u32 = 1 << 30;
+
+/// The size of this type determines the number of passes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Summary {
     revision: u64,
-    order: u64,
+    order: SerialNumber,
     sub_revision: u32,
     value_crc: u32,
-    value_len: u32,
-    is_deletion: bool,
-    /// Whether this is a version at or below the compacted revision that is no longer current.
-    is_superseded: bool,
+    value_len_and_flags: u32,
 }
 
 #[derive(Debug)]
@@ -74,8 +92,8 @@ impl HashKv {
             crc: crc32c(KEY.as_bytes()),
             has_live_key: false,
             summaries: BinaryHeap::new(),
-            summaries_max: 1 << (memory_bytes_max / size_of::<Summary>()).max(8).ilog2(),
-            start: (0, 0, 0),
+            summaries_max: (memory_bytes_max / size_of::<Summary>()).max(8),
+            start: SortKey::default(),
             end: None,
             next_position: (0, 0),
             buf: Vec::new(),
@@ -89,7 +107,8 @@ impl HashKv {
     /// Adds a change. `is_newest` says whether it wrote the version that its key has at the hashed revision. `order` sorts the changes
     /// of one revision. Their sub-revisions are raised where they would otherwise not increase.
     pub fn add(&mut self, change: &Change<'_>, order: u64, is_newest: bool) {
-        let key @ (revision, _, sub_revision) = (change.revision.main, order, change.revision.sub as u32);
+        let key @ (revision, order, sub_revision) =
+            (change.revision.main, SerialNumber(order as u32), change.revision.sub as u32);
         // Skip a deletion at the compacted revision, because old etcd releases remove it and new releases keep it.
         if revision > self.revision || change.is_deletion && Some(revision) == self.compact_revision {
             return;
@@ -100,17 +119,13 @@ impl HashKv {
         }
         self.buf.clear();
         change.put_value(&mut self.buf);
-        let (value_crc, value_len, is_deletion) = (crc32c(&self.buf), self.buf.len() as u32, change.is_deletion);
         let is_superseded = Some(revision) <= self.compact_revision && !is_newest;
-        self.summaries.push(Reverse(Summary {
-            revision,
-            order,
-            sub_revision,
-            value_crc,
-            value_len,
-            is_deletion,
-            is_superseded,
-        }));
+        let flags = u32::from(change.is_deletion) * IS_DELETION + u32::from(is_superseded) * IS_SUPERSEDED;
+        let (value_crc, value_len_and_flags) = (crc32c(&self.buf), self.buf.len() as u32 | flags);
+        if self.summaries.len() > self.summaries_max / 2 {
+            self.summaries.reserve_exact(self.summaries_max - self.summaries.len());
+        }
+        self.summaries.push(Reverse(Summary { revision, order, sub_revision, value_crc, value_len_and_flags }));
         if self.summaries.len() == self.summaries_max {
             let (mut summaries, kept_count) =
                 (std::mem::take(&mut self.summaries).into_vec(), self.summaries_max / 8 * 7);
@@ -130,16 +145,17 @@ impl HashKv {
                 self.start = end;
                 return HashStep::NextPass;
             };
-            bytes += (STEP_BYTES / 1000).max(summary.value_len as usize);
+            let [is_deletion, is_superseded] =
+                [IS_DELETION, IS_SUPERSEDED].map(|flag| summary.value_len_and_flags & flag != 0);
+            let value_len = (summary.value_len_and_flags & !(IS_DELETION | IS_SUPERSEDED)) as usize;
+            bytes += (STEP_BYTES / 1000).max(value_len);
             let (main, sub) = self.next_position.max((summary.revision, summary.sub_revision.into()));
             self.next_position = (main, sub + 1);
             // If no key exists at the hashed revision, etcd also hashes the superseded versions that it still stores.
-            if !summary.is_superseded || !self.has_live_key {
+            if !is_superseded || !self.has_live_key {
                 self.buf.clear();
-                Change { revision: Revision { main, sub }, is_deletion: summary.is_deletion, ..Change::default() }
-                    .put_key(&mut self.buf);
-                self.crc =
-                    combine_crcs(crc32c_append(self.crc, &self.buf), summary.value_crc, summary.value_len as usize);
+                Change { revision: Revision { main, sub }, is_deletion, ..Change::default() }.put_key(&mut self.buf);
+                self.crc = combine_crcs(crc32c_append(self.crc, &self.buf), summary.value_crc, value_len);
             }
         }
         HashStep::Pending

@@ -106,6 +106,8 @@ pub struct VolumeStats {
     pub checkpoint_times: Arc<Buckets>,
     /// The bytes of all batches that this process has applied.
     pub log_bytes: Counter,
+    /// The changed leaves and the new history, which the next checkpoint must write.
+    pub unsaved_bytes: Counter,
     /// 1 while the state of a peer is being received.
     pub is_receiving: Counter,
     /// The number of blocking reads of leaves from disk. It is an atomic instead of a `Counter`, because several threads write

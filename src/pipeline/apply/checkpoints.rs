@@ -110,12 +110,14 @@ impl Apply {
             (self.machine.dirty_stats(), &self.checkpoint_config);
         volume.checkpoints.changed_leaves.set(dirty.leaves);
         volume.checkpoints.changed_bytes.set(dirty.bytes);
-        // History that should be evicted needs a checkpoint first, as changed leaves do.
         let history = self.machine.history();
+        let new_history_bytes = history.bytes_from(self.checkpoints.history_end);
+        volume.unsaved_bytes.set(dirty.bytes + new_history_bytes);
+        // History that should be evicted needs a checkpoint first, as changed leaves do.
         if history.has_spilled() {
-            dirty.bytes += history.bytes_from(self.checkpoints.history_end);
+            dirty.bytes += new_history_bytes;
         } else if let excess_bytes @ 1.. = limits.excess_history_bytes(history.resident_bytes()) {
-            dirty.bytes += excess_bytes.min(history.bytes_from(self.checkpoints.history_end));
+            dirty.bytes += excess_bytes.min(new_history_bytes);
         }
         self.checkpoints.progress = StateProgress {
             log_bytes: self.checkpoints.log_bytes,

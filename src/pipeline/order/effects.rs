@@ -169,7 +169,7 @@ impl Order {
         self.forward_damage_reports();
         self.reclaim_space(now);
         self.raise_level(now);
-        if self.snapshots.is_due(&self.limits)
+        if self.snapshots.is_due(&self.limits, self.disk_space.volume.unsaved_bytes.read())
             && let Some(newer_than) = self.snapshots.request_checkpoint_once()
         {
             self.send_to_storage(StorageIn::Checkpoint { newer_than });

@@ -13,6 +13,8 @@ use super::OrderLimits;
 
 /// The next snapshot is due when the log has grown by this multiple of the last snapshot's size.
 const LOG_TO_SNAPSHOT_RATIO: u64 = 6;
+/// The growth of the log after which a cheap checkpoint is due.
+const EARLY_CHECKPOINT_BYTES: u64 = 48 << 20;
 
 #[derive(Debug, Default)]
 pub struct SnapshotTracker {
@@ -88,13 +90,16 @@ impl SnapshotTracker {
 
     /// Whether the log has grown enough since the last snapshot, so that another snapshot adds at most a third to the disk
     /// writes.
-    pub fn is_due(&self, limits: &OrderLimits) -> bool {
+    pub fn is_due(&self, limits: &OrderLimits, unsaved_bytes: u64) -> bool {
         let last_size = self.roots.last_key_value().map_or(0, |(_, root)| root.total_bytes());
         // The deduction keeps the directory of a small state below 1.5 GB. The log can span two intervals, because its base moves
         // only when a majority has a checkpoint at least as new.
         let scaled_bytes = (LOG_TO_SNAPSHOT_RATIO * last_size).saturating_sub(limits.snapshot_bytes / 4 * 3);
         let threshold = limits.snapshot_bytes.max(scaled_bytes).min(limits.snapshot_bytes_max);
         let threshold = threshold.min(limits.replay_bytes.max(last_size));
+        // Small batches are mostly padding. A checkpoint that recycles their segments then costs less than new segments.
+        let is_cheap = unsaved_bytes <= EARLY_CHECKPOINT_BYTES / 4;
+        let threshold = if is_cheap { threshold.min(EARLY_CHECKPOINT_BYTES.max(last_size / 4)) } else { threshold };
         self.log_bytes - self.log_positions.back().map_or(0, |&(_, bytes)| bytes) > threshold
     }
 
@@ -138,6 +143,13 @@ mod tests {
     use quorate_journal::DiskSpace;
 
     use super::*;
+
+    #[test]
+    fn only_a_cheap_checkpoint_comes_early() {
+        let (tracker, limits) =
+            (SnapshotTracker::new(Vec::new(), 64 << 20), OrderLimits::from_params(&Default::default()));
+        assert!(tracker.is_due(&limits, 2 << 20) && !tracker.is_due(&limits, 30 << 20));
+    }
 
     /// Checks that a small log is still half free when a snapshot becomes due. With less free space, the log on a 512 MB disk can
     /// fill up at peak load.
