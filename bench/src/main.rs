@@ -4,6 +4,7 @@ mod append;
 mod apply;
 mod core;
 mod cpu_time;
+mod delay;
 mod echo;
 mod fuzz;
 mod hollow;
@@ -40,6 +41,8 @@ enum Command {
     Seal(journal::SealArgs),
     /// Measure the recovery time of an in-memory log.
     Recover(journal::RecoverArgs),
+    /// Delay and drop packets between network namespaces, in place of netem.
+    Delay(delay::Args),
     /// Feed damaged input to a decoder.
     Fuzz(fuzz::Args),
 }
@@ -55,6 +58,7 @@ fn main() {
         Command::Core(args) => core::run(args),
         Command::Seal(args) => journal::seal(args),
         Command::Recover(args) => journal::recover(args),
+        Command::Delay(args) => delay::run(args),
         Command::Fuzz(args) => fuzz::run(args),
     };
     if let Err(error) = result {

@@ -1,7 +1,7 @@
-//! Starts and monitors the servers under test, and finds their leader.
+//! Starts the servers under test, and finds their leader.
 
+pub mod deployment;
 pub mod detect;
-pub mod env;
+pub mod file;
 pub mod leader;
-pub mod procfs;
-pub mod systems;
+pub mod system;

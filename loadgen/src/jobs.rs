@@ -52,7 +52,7 @@ pub fn run(plan: &Plan, job: Job) -> Result<JobResult, RunError> {
         Protocol::Native => run_with::<NativeClient>(plan, job),
         Protocol::Etcd => run_with::<EtcdClient>(plan, job),
         Protocol::Consul => run_with::<ConsulClient>(plan, job),
-        Protocol::Dns => Err(RunError::Prepare("DNS does not support scripted workloads".into())),
+        other => Err(RunError::Prepare(format!("{} does not support scripted workloads", other.name()))),
     }
 }
 

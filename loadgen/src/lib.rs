@@ -2,7 +2,8 @@
 //!
 //! `commands` implements the command line, and `plan` holds the validated parameters of a run. `load` runs the plan with one
 //! engine per thread. An engine takes operations from a source, sends them with a protocol from `wire`, and records their
-//! outcomes. `jobs` contains the multi-step workloads. `cluster` starts and monitors the servers, `check` verifies histories, and
+//! outcomes. `jobs` contains the multi-step workloads. `hosts` reaches other machines, `cluster` starts the servers,
+//! `check` verifies histories, and
 //! `results` stores measurements and renders reports. `null` contains servers that return constant responses. `tidy.rs` lists the
 //! modules in layers, and checks that each module imports only modules that are listed before it.
 
@@ -10,6 +11,7 @@ mod check;
 mod clock;
 mod cluster;
 mod commands;
+mod hosts;
 mod jobs;
 mod load;
 mod null;

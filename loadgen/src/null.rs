@@ -39,6 +39,7 @@ pub fn serve(protocol: Protocol, listener: TcpListener, value_size: usize, stall
         Protocol::Native => serve_with::<native::NativeResponder>(listener, value_size, stall),
         Protocol::Etcd => serve_with::<etcd::EtcdResponder>(listener, value_size, stall),
         Protocol::Consul => serve_with::<consul::ConsulResponder>(listener, value_size, stall),
+        Protocol::Nats | Protocol::Frames => Err(io::Error::other("this protocol has no null server")),
         Protocol::Dns => Err(io::Error::other("DNS is served over datagrams")),
     }
 }

@@ -5,21 +5,21 @@ mod catalogue;
 pub mod keys;
 pub mod workload;
 
-use std::fs;
-use std::net::{SocketAddr, ToSocketAddrs};
-use std::path::Path;
+use std::net::SocketAddr;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
 use quorate_base::Rng;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use crate::clock::{MILLI, SECOND, unique_run_id};
+use crate::cluster::file::read_cluster;
+pub use crate::cluster::file::resolve;
 use crate::cluster::leader::Node;
-use crate::cluster::procfs;
+use crate::hosts::inventory::LoadHosts;
+use crate::hosts::{Host, Process};
 use crate::plan::keys::Distribution;
 use crate::plan::workload::{Scale, WorkloadKind};
 use crate::types::{DnsRecordType, FaultKind, Job, Protocol, ReadMode, ServerSelection, WriteKind};
@@ -76,7 +76,10 @@ pub struct Plan {
     pub target: Protocol,
     /// The servers that the clients use.
     pub servers: Vec<SocketAddr>,
-    pub pids: Vec<u32>,
+    #[serde(skip)]
+    pub processes: Vec<Process>,
+    #[serde(skip)]
+    pub load_hosts: LoadHosts,
     /// Which of the servers the clients connect to.
     pub spread: ServerSelection,
     /// All servers that `--cluster` lists. Empty without that flag.
@@ -89,9 +92,6 @@ pub struct Plan {
     pub restart_cmd: Option<String>,
     #[serde(skip)]
     pub snapshot_cmd: Option<String>,
-    /// The device number of the disk that holds the `--cluster` file, if known. The servers' data is assumed to be on that disk.
-    #[serde(skip)]
-    pub disk: Option<String>,
     pub conns: usize,
     /// The maximum number of outstanding operations per connection.
     pub depth: usize,
@@ -99,7 +99,10 @@ pub struct Plan {
     #[serde(default)]
     pub watchers: usize,
     pub threads: usize,
+    /// The number of processes on all load hosts together.
     pub procs: usize,
+    #[serde(default)]
+    pub realtime: bool,
     pub rate: f64,
     pub phases: Vec<Phase>,
     pub poisson: bool,
@@ -158,8 +161,11 @@ impl Plan {
             bail!("--check needs the preload: every value must have been written within the history");
         }
         let mut plan = Plan::from_args(target_args, load)?;
-        if checks_history && plan.writes != WriteKind::Update {
-            bail!("--check supports only plain writes, which this workload does not use");
+        if checks_history && (plan.writes != WriteKind::Update || !plan.target.has_reads()) {
+            bail!("--check supports only plain writes and reads, which this workload or target does not have");
+        }
+        if !(0.0..=86_400.0).contains(&fault.pause_secs) {
+            bail!("--pause-secs {} is not between 0 and a day", fault.pause_secs);
         }
         if let Some(at_secs) = fault.fault_at {
             if fault.fault.is_none() && fault.fault_cmd.is_none() {
@@ -174,8 +180,9 @@ impl Plan {
             let (fault_kind, command, pause_secs) = (fault.fault, fault.fault_cmd.clone(), fault.pause_secs);
             plan.fault = Some(Fault { kind: fault_kind, at_secs, pause_secs, command });
         }
+        let can_restart = fault.restart_cmd.is_some() || !target_args.nodes.is_empty();
         let fault_kind = plan.fault.as_ref().and_then(|fault| fault.kind).or(plan.default_fault);
-        if fault_kind.is_some_and(FaultKind::needs_restart) && (plan.nodes.len() < 2 || fault.restart_cmd.is_none()) {
+        if fault_kind.is_some_and(FaultKind::needs_restart) && (plan.nodes.len() < 2 || !can_restart) {
             bail!("this fault needs --cluster with several nodes, and --restart-cmd");
         }
         if let (None, Some(fault_kind)) = (&plan.fault, plan.default_fault) {
@@ -185,10 +192,11 @@ impl Plan {
         if plan.workload.as_deref() == Some("compact-load") && fault.fault_cmd.is_none() {
             bail!("this workload needs --fault-at and a --fault-cmd that compacts");
         }
-        if plan.job == Some(Job::Restart) && (plan.nodes.is_empty() || fault.restart_cmd.is_none()) {
+        if plan.job == Some(Job::Restart) && (plan.nodes.is_empty() || !can_restart) {
             bail!("this workload needs --cluster and --restart-cmd");
         }
-        if plan.job == Some(Job::ReconnectStorm) && plan.nodes.iter().filter(|node| node.pid > 0).count() < 2 {
+        if plan.job == Some(Job::ReconnectStorm) && plan.nodes.iter().filter(|node| node.process.is_some()).count() < 2
+        {
             bail!("this workload kills a follower: it needs --cluster with several nodes");
         }
         plan.restart_cmd = fault.restart_cmd.clone();
@@ -236,18 +244,20 @@ impl Plan {
             }
             None => {}
         }
-        let (nodes, pids) = match &target_args.cluster {
-            Some(file) => read_cluster(file, target)?,
-            None => (Vec::new(), target_args.pids.clone()),
+        let (nodes, processes) = match &target_args.cluster {
+            Some(file) => read_cluster(file, target, &target_args.ssh)?,
+            None => {
+                let local = target_args.pids.iter().map(|pid| Process::existing(Host::local(), *pid, None));
+                let started = target_args.nodes.iter().filter_map(|node| node.process.clone());
+                (target_args.nodes.clone(), started.chain(local).collect())
+            }
         };
-        let servers: Vec<SocketAddr> = match &target_args.cluster {
-            Some(_) => nodes.iter().map(|node| node.address).collect(),
-            None => target_args.servers.iter().map(|name| resolve(name)).collect::<Result<_>>()?,
-        };
+        let named_servers = target_args.servers.iter().map(|name| resolve(name));
+        let servers: Vec<SocketAddr> =
+            named_servers.chain(nodes.iter().map(|node| Ok(node.address))).collect::<Result<_>>()?;
         let server_names: Vec<(String, SocketAddr)> =
             target_args.servers.iter().cloned().zip(servers.iter().copied()).collect();
         let security = SecurityConfig::load(&target_args.credentials, target, &server_names)?;
-        let data_dir = target_args.cluster.as_ref().and_then(|file| file.parent().filter(|dir| dir.is_dir()));
         let mut prefix = args.prefix.clone().unwrap_or_else(|| target.default_prefix().into());
         if is_insert_only(writes, args.reads) {
             // Give each run its own prefix, so that its keys are new. Shorten the run id to whole seconds, because longer keys
@@ -256,25 +266,31 @@ impl Plan {
         }
         let min_key_digits = args.keys.saturating_sub(1).max(1).ilog10() as usize + 1;
         let key_size = args.key_size.unwrap_or(prefix.len() + KEY_DIGITS.max(min_key_digits));
+        // A scripted workload runs in this process, and a load with few connections uses only the first hosts.
+        let mut load_hosts = if job.is_some() { LoadHosts::Local } else { target_args.load_hosts.clone() };
+        if let LoadHosts::Ssh(hosts) = &mut load_hosts {
+            hosts.truncate((args.conns / (args.procs * args.threads).max(1)).max(1));
+        }
         let plan = Plan {
             workload: args.workload.clone(),
             scale: args.workload.is_some().then_some(args.scale),
             job,
             target,
             servers,
-            pids,
+            processes,
             spread: args.spread.unwrap_or_default(),
             nodes,
             fault: None,
             default_fault: fault_kind,
             restart_cmd: None,
             snapshot_cmd: None,
-            disk: data_dir.and_then(procfs::device_id),
             conns: args.conns,
             depth: args.depth,
             watchers: args.watchers.unwrap_or(0),
             threads: args.threads,
-            procs: args.procs,
+            procs: args.procs * if let LoadHosts::Ssh(hosts) = &load_hosts { hosts.len() } else { 1 },
+            load_hosts,
+            realtime: args.realtime,
             rate: args.rate,
             phases: args.phases.clone(),
             poisson: args.poisson,
@@ -302,11 +318,11 @@ impl Plan {
             server_names,
             prefix,
         };
-        plan.validate(min_key_digits)?;
+        plan.validate(min_key_digits, args.is_ladder)?;
         Ok(plan)
     }
 
-    fn validate(&self, min_key_digits: usize) -> Result<()> {
+    fn validate(&self, min_key_digits: usize, is_ladder: bool) -> Result<()> {
         if self.conns == 0 || self.conns > CONNS_MAX {
             bail!("--conns {} is not between 1 and {CONNS_MAX}", self.conns);
         }
@@ -327,6 +343,12 @@ impl Plan {
                 "the DNS target only looks up one service without TLS: it supports neither this workload nor --tls-ca"
             );
         }
+        if !self.target.has_reads() && (self.reads > 0.0 || self.writes != WriteKind::Update) {
+            bail!("--target {} supports only plain writes", self.target.name());
+        }
+        if self.target == Protocol::Frames && (self.key_size, self.value_size) != crate::wire::rivals::FRAME_SIZES {
+            bail!("--target frames needs --key-size 16 --value-size 100");
+        }
         if let Some(error) = self.job.and_then(|job| job.unsupported_reason(self.target)) {
             bail!(error);
         }
@@ -336,7 +358,7 @@ impl Plan {
         if self.rate < 0.0 || !self.rate.is_finite() {
             bail!("--rate {} is not a number of operations per second", self.rate);
         }
-        if (self.poisson || self.tick_us > 0) && !self.is_open_loop() {
+        if (self.poisson || self.tick_us > 0) && !self.is_open_loop() && !is_ladder {
             bail!("--poisson and --tick-us need an open loop: pass --rate");
         }
         if self.explain && self.secs > 75 {
@@ -378,7 +400,7 @@ impl Plan {
         if !self.nodes.is_empty() {
             return self.nodes.clone();
         }
-        let to_node = |(id, &address)| Node { id, pid: 0, address, admin: None, agent: None };
+        let to_node = |(id, &address)| Node { id, process: None, address, admin: None, agent: None };
         (1..).zip(&self.servers).map(to_node).collect()
     }
 
@@ -460,36 +482,6 @@ fn is_insert_only(writes: WriteKind, read_percent: f64) -> bool {
     writes == WriteKind::Insert && read_percent == 0.0
 }
 
-pub fn resolve(name: &str) -> Result<SocketAddr> {
-    let mut addresses = name.to_socket_addrs().with_context(|| format!("{name} is not an address (host:port)"))?;
-    addresses.next().with_context(|| format!("{name} has no address"))
-}
-
-/// Reads a `cluster.json`. Returns the nodes that have an address for the protocol `target`, and the pids of all nodes.
-pub fn read_cluster(file: &Path, target: Protocol) -> Result<(Vec<Node>, Vec<u32>)> {
-    let file_name = file.display();
-    let text = fs::read_to_string(file).map_err(|error| anyhow!("{file_name}: {error}; is the cluster started?"))?;
-    let json: Value = serde_json::from_str(&text).with_context(|| format!("{file_name} is not JSON"))?;
-    let entries = json["nodes"].as_array().with_context(|| format!("{file_name} has no list \"nodes\""))?;
-    let (mut nodes, mut pids) = (Vec::new(), Vec::new());
-    for node in entries {
-        let pid = node["pid"].as_u64().unwrap_or(0) as u32;
-        if pid > 0 {
-            pids.push(pid);
-        }
-        if let Some(address) = node[target.cluster_file_key()].as_str() {
-            let address_of = |key: &str| node[key].as_str().map(resolve).transpose();
-            let (admin, agent) = (address_of("admin")?, address_of(Protocol::Consul.cluster_file_key())?);
-            let id = node["id"].as_u64().unwrap_or(0);
-            nodes.push(Node { id, pid, address: resolve(address)?, admin, agent });
-        }
-    }
-    if nodes.is_empty() {
-        bail!("{file_name} has no node with an address for \"{}\"", target.cluster_file_key());
-    }
-    Ok((nodes, pids))
-}
-
 #[cfg(test)]
 pub mod tests {
     use clap::Parser;
@@ -501,7 +493,7 @@ pub mod tests {
         let command_line = format!("loadgen run --target zk --servers 127.0.0.1:2181 {flags}");
         let cli = Cli::try_parse_from(command_line.split_whitespace())?;
         let Command::Run(run) = cli.command else { panic!("not a run") };
-        Plan::from_run_args(&run.target, &run.load, &run.fault, run.check)
+        Plan::from_run_args(&run.target, &run.measure.load, &run.measure.fault, run.measure.check)
     }
 
     #[test]
@@ -540,16 +532,5 @@ pub mod tests {
             let error = plan(flags).expect_err(flags).to_string();
             assert!(error.contains(expected), "{flags}: {error}");
         }
-    }
-
-    #[test]
-    fn a_cluster_file_gives_addresses_and_pids() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        let file = dir.path().join("cluster.json");
-        fs::write(&file, r#"{"nodes":[{"id":1,"pid":11,"zk":"127.0.0.1:2181"},{"id":2,"pid":12}]}"#).expect("write");
-        let (nodes, pids) = read_cluster(&file, Protocol::Zk).expect("valid");
-        assert_eq!((nodes.len(), nodes[0].pid, pids), (1, 11, vec![11, 12]));
-        fs::write(&file, r#"{"nodes":[{"id":1,"pid":11}]}"#).expect("write");
-        assert!(read_cluster(&file, Protocol::Zk).unwrap_err().to_string().contains("\"zk\""));
     }
 }

@@ -18,7 +18,7 @@ use hdrhistogram::Histogram;
 use hdrhistogram::serialization::{Deserializer, Serializer, V2DeflateSerializer};
 use serde_json::Value;
 
-use crate::cluster::procfs::Usage;
+use crate::hosts::procfs::Usage;
 use crate::load::measurement::Measurement;
 use crate::load::packed::PackedHistograms;
 use crate::load::record::unpack_into;

@@ -13,7 +13,7 @@ use clap::Args;
 use client::{Client, open_sessions};
 
 use crate::clock::{Clock, MILLI, SECOND};
-use crate::cluster::procfs;
+use crate::hosts::procfs;
 use crate::plan::resolve;
 
 #[derive(Args, Debug)]

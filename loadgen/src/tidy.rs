@@ -5,8 +5,10 @@ use std::fs;
 use std::path::Path;
 
 /// Each module may import only the modules that precede it in this list, so that there is no cycle. Tests may import anything.
-const LAYERS: [&str; 12] =
-    ["types", "clock", "wire", "null", "check", "cluster", "plan", "load", "results", "jobs", "sessions", "commands"];
+const LAYERS: [&str; 13] = [
+    "types", "clock", "wire", "null", "check", "hosts", "cluster", "plan", "load", "results", "jobs", "sessions",
+    "commands",
+];
 
 fn check_imports(path: &Path, layer: usize, violations: &mut Vec<String>) {
     if path.is_dir() {

@@ -16,9 +16,17 @@ pub enum Protocol {
     Consul,
     /// Consul's DNS, over UDP: lookups of one service with ten instances
     Dns,
+    /// Writes to the NATS JetStream bucket `loadgen`
+    Nats,
+    /// Writes to the front ends of Dragonboat and Aeron Cluster in loadgen/rivals
+    Frames,
 }
 
 impl Protocol {
+    pub fn has_reads(self) -> bool {
+        !matches!(self, Protocol::Nats | Protocol::Frames)
+    }
+
     /// The key under which `cluster.json` stores a server's address for this protocol.
     pub fn cluster_file_key(self) -> &'static str {
         if self == Protocol::Dns { "consul_dns" } else { self.name() }
@@ -32,6 +40,8 @@ impl Protocol {
             Protocol::Etcd => "etcd",
             Protocol::Consul => "consul",
             Protocol::Dns => "dns",
+            Protocol::Nats => "nats",
+            Protocol::Frames => "frames",
         }
     }
 
@@ -39,7 +49,7 @@ impl Protocol {
     pub fn default_prefix(self) -> &'static str {
         match self {
             Protocol::Zk => "/loadgen/k",
-            Protocol::Native | Protocol::Etcd | Protocol::Consul => "loadgen/k",
+            Protocol::Native | Protocol::Etcd | Protocol::Consul | Protocol::Nats | Protocol::Frames => "loadgen/k",
             Protocol::Dns => "loadgen",
         }
     }
@@ -47,7 +57,7 @@ impl Protocol {
     /// The default for `--read-mode`, which matches the system's own clients.
     pub fn default_read_mode(self) -> ReadMode {
         match self {
-            Protocol::Zk | Protocol::Dns => ReadMode::Local,
+            Protocol::Zk | Protocol::Dns | Protocol::Nats | Protocol::Frames => ReadMode::Local,
             Protocol::Native | Protocol::Etcd => ReadMode::Linearizable,
             Protocol::Consul => ReadMode::Leased,
         }
@@ -96,6 +106,10 @@ pub enum FaultKind {
     Kill,
     /// Send SIGSTOP to the leader, and SIGCONT after --pause-secs
     Pause,
+    /// Cut the leader off from the other servers for --pause-secs. Needs root and nft on its host
+    Partition,
+    /// Kill, pause and cut off the leader in turn, until the window ends. Faults and breaks last --pause-secs
+    Mixed,
     /// For each server in turn, send SIGTERM, run --restart-cmd and wait until it serves again
     RollingRestart,
     /// For each follower and then the leader, send SIGKILL, run --restart-cmd and wait until it serves again
@@ -106,7 +120,7 @@ pub enum FaultKind {
 
 impl FaultKind {
     pub fn needs_restart(self) -> bool {
-        matches!(self, FaultKind::RollingRestart | FaultKind::RollingKill | FaultKind::FollowerOutage)
+        !matches!(self, FaultKind::Kill | FaultKind::Pause | FaultKind::Partition)
     }
 }
 
@@ -272,9 +286,17 @@ pub enum Exit {
     CannotConnect = 3,
     Partial = 4,
     Invalid = 5,
+    /// A regression, or a missed target of a suite.
+    Regression = 6,
+    CannotTell = 7,
 }
 
 impl Exit {
+    /// Combines two codes. The lower code of two failures is the more serious one.
+    pub fn or_worse(self, other: Exit) -> Exit {
+        std::cmp::min_by_key(self, other, |exit| (*exit == Exit::Success, *exit as u8))
+    }
+
     /// Returns the exit code of a run that produced a result.
     pub fn for_run(is_partial: bool, is_invalid: bool) -> Exit {
         match (is_partial, is_invalid) {

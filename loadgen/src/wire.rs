@@ -9,6 +9,7 @@ pub mod grpc;
 pub mod headers;
 pub mod native;
 pub mod poll;
+pub mod rivals;
 pub mod security;
 pub mod socket;
 pub mod zk;

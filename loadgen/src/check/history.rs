@@ -59,9 +59,6 @@ impl HistoryWriter {
     }
 
     pub fn on_end(&mut self, finished_op: &FinishedOp) {
-        if self.error.is_some() {
-            return;
-        }
         let entry = HistoryEntry {
             client: finished_op.client,
             op: match finished_op.op.kind {
@@ -83,7 +80,13 @@ impl HistoryWriter {
             },
             revision: finished_op.revision,
         };
-        self.error = write_json_line(&mut self.out, &entry).err();
+        self.push(&entry);
+    }
+
+    pub fn push(&mut self, entry: &HistoryEntry) {
+        if self.error.is_none() {
+            self.error = write_json_line(&mut self.out, entry).err();
+        }
     }
 
     pub fn finish(mut self) -> io::Result<()> {

@@ -46,6 +46,7 @@ fn protocol_name(protocol: Protocol) -> &'static str {
         Protocol::Etcd => "etcd",
         Protocol::Consul => "Consul",
         Protocol::Dns => "DNS",
+        Protocol::Nats | Protocol::Frames => protocol.name(),
     }
 }
 

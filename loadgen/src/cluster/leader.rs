@@ -5,12 +5,12 @@ use std::net::{SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use quorate_tls::Socket;
 use quorate_wire::response::read_to_close;
-use serde::Serialize;
 use serde_json::Value;
 
+use crate::hosts::Process;
 use crate::types::Protocol;
 use crate::wire::consul::agent::token_header;
 use crate::wire::security::SecurityConfig;
@@ -20,15 +20,21 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 const RESPONSE_MAX: u64 = 4 << 20;
 
 /// A server under test.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug)]
 pub struct Node {
     pub id: u64,
-    pub pid: u32,
+    pub process: Option<Process>,
     pub address: SocketAddr,
     /// The admin port of a quorate node.
     pub admin: Option<SocketAddr>,
     /// The HTTP address of the node's Consul agent, if it has one. It is needed when `address` is a DNS port.
     pub agent: Option<SocketAddr>,
+}
+
+impl Node {
+    pub fn process(&self) -> Result<&Process> {
+        self.process.as_ref().with_context(|| format!("the cluster file has no pid for node {}", self.id))
+    }
 }
 
 /// Returns the leader, waiting up to `ELECTION_TIMEOUT` for an election.
@@ -48,9 +54,18 @@ pub fn find_leader(target: Protocol, nodes: &[Node], security: &SecurityConfig) 
     }
 }
 
-fn is_leader(target: Protocol, node: &Node, security: &SecurityConfig) -> bool {
+pub fn is_leader(target: Protocol, node: &Node, security: &SecurityConfig) -> bool {
+    if let Some(process @ Process { script: Some(script), .. }) = &node.process
+        && let Some(test) = &script.is_leader
+    {
+        return process.is_running() && process.run(test).is_ok();
+    }
     if let Some(admin) = node.admin {
-        return get_json(admin, "/status", &SecurityConfig::default())
+        // The admin port may use TLS or not, whatever the clients do.
+        let configs = [security.tls.clone(), None].map(|tls| SecurityConfig { tls, ..SecurityConfig::default() });
+        let mut configs = configs.iter().skip(security.tls.is_none().into());
+        return configs
+            .find_map(|config| get_json(admin, "/status", config))
             .is_some_and(|status| status["leader"] == node.id);
     }
     let is_consul_leader = |agent| {
@@ -62,7 +77,7 @@ fn is_leader(target: Protocol, node: &Node, security: &SecurityConfig) -> bool {
             .is_some_and(|text| text.contains("\netcd_server_is_leader 1\n")),
         Protocol::Consul => is_consul_leader(node.address),
         Protocol::Dns => node.agent.is_some_and(is_consul_leader),
-        Protocol::Native => false,
+        Protocol::Native | Protocol::Nats | Protocol::Frames => false,
     }
 }
 
@@ -90,8 +105,10 @@ pub fn exchange(address: SocketAddr, request: &[u8], security: &SecurityConfig) 
     socket.write_all(request).ok()?;
     socket.flush_tls().ok()?;
     let mut response = Vec::new();
-    socket.take(RESPONSE_MAX).read_to_end(&mut response).ok()?;
-    Some(String::from_utf8_lossy(&response).into_owned())
+    // Some servers close a TLS connection without notice.
+    let result = socket.take(RESPONSE_MAX).read_to_end(&mut response);
+    let is_complete = result.err().is_none_or(|error| error.kind() == std::io::ErrorKind::UnexpectedEof);
+    is_complete.then(|| String::from_utf8_lossy(&response).into_owned())
 }
 
 #[cfg(test)]
@@ -115,7 +132,7 @@ mod tests {
     }
 
     fn node(id: u64, response: &'static str) -> Node {
-        Node { id, pid: 1, address: spawn_server(response), admin: None, agent: None }
+        Node { id, process: None, address: spawn_server(response), admin: None, agent: None }
     }
 
     #[test]

@@ -18,7 +18,7 @@ use serde::Serialize;
 use servers::ServerMonitor;
 use verdict::Findings;
 
-use crate::cluster::systems::ProgramPaths;
+use crate::hosts::inventory::HostArgs;
 use crate::load::observer::RunObserver;
 use crate::load::pool::{consul, etcd, native, zk};
 use crate::load::record::Stats;
@@ -70,7 +70,7 @@ pub struct AbuseArgs {
     #[command(flatten)]
     pub load: LoadArgs,
     #[command(flatten)]
-    pub programs: ProgramPaths,
+    pub hosts: HostArgs,
     /// Write result.json, histogram logs, percentiles and the time series to this new directory
     #[arg(long, value_name = "DIR")]
     pub results: Option<PathBuf>,
@@ -174,7 +174,7 @@ impl AttackThread {
                 Protocol::Native => Attacker::<native::NativeClient>::run(config, should_stop),
                 Protocol::Etcd => Attacker::<etcd::EtcdClient>::run(config, should_stop),
                 Protocol::Consul => Attacker::<consul::ConsulClient>::run(config, should_stop),
-                Protocol::Dns => bail!("abuse does not support DNS; choose another --target"),
+                other => bail!("abuse does not support {}; choose another --target", other.name()),
             }
             .context("the attack failed")
         });
@@ -243,7 +243,9 @@ pub fn run_command(args: &AbuseArgs) -> Result<Exit, Failure> {
     let findings = Findings::new(&scenario, &measurement, stats, scheduler.monitor.report());
     let mut json = output::run_json(plan, &measurement, None);
     json["abuse"] = findings.to_json(&scenario);
-    if super::save_results(args.results.as_deref(), |dir| results::write(dir, plan, &measurement, &json)).is_some() {
+    if super::measure::save_results(args.results.as_deref(), |dir| results::write(dir, plan, &measurement, &json))
+        .is_some()
+    {
         return Ok(Exit::Partial);
     }
     super::print_result(args.json, &json, &findings.to_text(&scenario, &json));

@@ -2,12 +2,14 @@
 
 use std::path::PathBuf;
 
+use anyhow::{Context, Result, anyhow};
 use clap::{Args, Parser, Subcommand};
 
-use crate::cluster::systems::ProgramPaths;
 use crate::commands::ladder::Objective;
+use crate::hosts::inventory::HostArgs;
 use crate::plan::args::{FaultArgs, LoadArgs, TargetArgs};
 use crate::types::Protocol;
+use crate::wire::security::Credentials;
 
 /// Benchmarks ZooKeeper, etcd, Consul and quorate over their own protocols.
 #[derive(Parser, Debug)]
@@ -18,7 +20,8 @@ pub struct Cli {
 }
 
 const EXIT_CODES: &str = "Exit codes: 0 success, 1 a check failed, 2 usage error, 3 cannot connect, \
-4 partial run (the measurements so far are printed), 5 invalid run (late sends, or the client was the bottleneck)";
+4 partial run (the measurements so far are printed), 5 invalid run (late sends, or the client was the bottleneck), \
+6 a regression or a missed target, 7 the noise is too large to rule out a regression";
 
 #[derive(Subcommand, Debug)]
 pub enum Command {
@@ -27,12 +30,14 @@ pub enum Command {
     /// List the named workloads, with their sources and published results
     List,
     /// Compare two systems, or two versions of one, in interleaved runs, with a confidence interval
-    Compare(Box<CompareArgs>),
+    Compare(Box<super::compare::CompareArgs>),
+    /// Run the systems, workloads and rounds of a TOML file, and write a report
+    Suite(Box<super::suite::SuiteArgs>),
     /// Generate tables, charts or a static site from raw result files
     Report(crate::results::report::ReportArgs),
     /// Print this machine's properties, in the format of env.json in a results directory
     Env(EnvArgs),
-    /// Check a stored history again
+    /// Check a stored history again, or convert it for another checker
     Verify(VerifyArgs),
     /// Measure the cost of thousands of idle ZooKeeper sessions
     Idle(Box<crate::sessions::IdleArgs>),
@@ -40,15 +45,74 @@ pub enum Command {
     Abuse(Box<crate::commands::abuse::AbuseArgs>),
     /// Run a null server with constant valid responses, to find the client's maximum rate
     Null(NullArgs),
-    /// Run as a child process of a run with --procs
+    /// Run as a child process of a run with --procs or --hosts
     #[command(hide = true)]
     Worker,
+    /// Start and watch servers for a loadgen on another host
+    #[command(hide = true)]
+    Agent,
 }
 
 #[derive(Args, Clone, Debug)]
 pub struct RunArgs {
     #[command(flatten)]
     pub target: TargetArgs,
+    #[command(flatten)]
+    pub measure: MeasureArgs,
+    /// Write result.json, histogram logs, percentiles and the time series to this new directory
+    #[arg(long, value_name = "DIR")]
+    pub results: Option<PathBuf>,
+
+    /// Print one JSON object instead of a table
+    #[arg(long)]
+    pub json: bool,
+    #[command(flatten)]
+    pub hosts: HostArgs,
+    /// Run nothing, but print a Kubernetes Job with this image, in which --procs pods generate the load
+    #[arg(long, value_name = "IMAGE", conflicts_with_all = ["hosts", "inventory", "system", "cluster", "user", "token", "results"])]
+    pub print_job: Option<String>,
+    /// The address of the first pod of that Job
+    #[arg(long, hide = true)]
+    pub job_coordinator: Option<String>,
+}
+
+/// The flags of one load in a suite file. A later flag overrides an earlier one.
+#[derive(Parser)]
+#[command(no_binary_name = true, args_override_self = true, disable_help_flag = true)]
+pub struct LoadLine {
+    #[arg(long)]
+    target: Option<Protocol>,
+    #[command(flatten)]
+    credentials: Credentials,
+    #[command(flatten)]
+    measure: MeasureArgs,
+}
+
+impl LoadLine {
+    pub fn parse_for(protocol: Protocol, flags: &str) -> Result<(TargetArgs, MeasureArgs)> {
+        let words = shlex::split(flags).with_context(|| format!("{flags:?} has an unclosed quote"))?;
+        let LoadLine { target, credentials, mut measure } = LoadLine::try_parse_from(words).map_err(|error| {
+            anyhow!("{}", error.to_string().trim_start_matches("error: ").split("\n\nUsage").next().unwrap_or_default())
+        })?;
+        let target = target.or(Some(protocol));
+        if let Some(prefix) =
+            measure.load.prefix.as_mut().filter(|prefix| target == Some(Protocol::Zk) && !prefix.starts_with('/'))
+        {
+            prefix.insert(0, '/');
+        }
+        Ok((TargetArgs { target, credentials, ..TargetArgs::default() }, measure))
+    }
+}
+
+impl MeasureArgs {
+    pub fn load_args(&self) -> LoadArgs {
+        LoadArgs { is_ladder: self.ladder.is_some(), ..self.load.clone() }
+    }
+}
+
+/// What one measurement does.
+#[derive(Args, Clone, Debug)]
+pub struct MeasureArgs {
     #[command(flatten)]
     pub load: LoadArgs,
 
@@ -61,24 +125,15 @@ pub struct RunArgs {
 
     #[command(flatten)]
     pub fault: FaultArgs,
-    #[command(flatten)]
-    pub programs: ProgramPaths,
 
     /// First measure this client's maximum rate against a null server, for this many seconds
     #[arg(long, value_name = "SECS", default_value_t = 0)]
     pub ceiling: u64,
-    /// Write result.json, histogram logs, percentiles and the time series to this new directory
-    #[arg(long, value_name = "DIR")]
-    pub results: Option<PathBuf>,
 
     /// Find the highest rate that meets this objective, such as p99<=5ms. Runs a closed loop first, then open loops at fractions
     /// of its rate
     #[arg(long, value_name = "OBJECTIVE", conflicts_with_all = ["rate", "phases", "check", "fault", "fault_cmd", "ceiling"])]
     pub ladder: Option<Objective>,
-
-    /// Print one JSON object instead of a table
-    #[arg(long)]
-    pub json: bool,
 }
 
 #[derive(Args, Debug)]
@@ -89,38 +144,12 @@ pub struct EnvArgs {
 }
 
 #[derive(Args, Debug)]
-pub struct CompareArgs {
-    /// The first system. NAME (quorate-native, quorate-zk, quorate-etcd, quorate-consul, zookeeper, etcd, consul) starts a fresh
-    /// cluster for every run.
-    /// NAME@PROGRAM selects the binary, as in etcd@old/etcd (for ZooKeeper, the directory that contains lib). TARGET=CLUSTER.json
-    /// uses a running cluster, as in native=quorate-data/cluster.json
-    #[arg(long)]
-    pub a: String,
-    /// The second system, in the same format as --a
-    #[arg(long)]
-    pub b: String,
-    /// Pairs of runs, in the order A B B A
-    #[arg(long, default_value_t = 5)]
-    pub pairs: usize,
-    /// Skip the two extra runs of A that estimate the noise
-    #[arg(long)]
-    pub no_noise: bool,
-    #[command(flatten)]
-    pub load: LoadArgs,
-    #[command(flatten)]
-    pub programs: ProgramPaths,
-    /// Store each run's results in this directory, as runs/WORKLOAD/SYSTEM/PAIR
-    #[arg(long, value_name = "DIR")]
-    pub results: Option<PathBuf>,
-    /// Print one JSON object instead of a table
-    #[arg(long)]
-    pub json: bool,
-}
-
-#[derive(Args, Debug)]
 pub struct VerifyArgs {
     /// The history file, as JSON lines with the fields client, op, key, value, start_ns, end_ns, outcome, revision
     pub file: PathBuf,
+    /// Check nothing, but print the history in this format
+    #[arg(long, value_name = "FORMAT", conflicts_with = "json")]
+    pub export: Option<crate::check::export::Format>,
     /// Print one JSON object
     #[arg(long)]
     pub json: bool,

@@ -1,37 +1,36 @@
-//! Compares two systems, A and B, in interleaved runs (A B B A). Each pair of runs gives a ratio A/B per metric. The result is
-//! the median ratio, with a bootstrap confidence interval. An interval that includes 1 means "no difference". A system that
+//! Compares two systems, A and B, in interleaved runs (A B B A). Each pair of runs gives a ratio A/B for each metric. A system that
 //! loadgen starts gets empty data directories for every run.
 
-mod folder;
+mod verdict;
 
-use std::fmt::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Result, anyhow, ensure};
 use clap::ValueEnum;
-use quorate_base::Rng;
 use serde_json::{Value, json};
+use verdict::{Ratio, Verdict};
 
-use super::args::CompareArgs;
-use crate::cluster::systems::{ProgramPaths, RunningCluster, System};
-use crate::load::progress::Progress;
-use crate::load::run;
-use crate::plan::Plan;
+use super::args::MeasureArgs;
+use super::cluster;
+use super::folder::{ResultsDir, write_text};
+use super::measure::measure;
+use crate::cluster::system::{NODES_MAX, System};
+use crate::hosts::inventory::{HostArgs, Inventory};
 use crate::plan::args::TargetArgs;
-use crate::results;
-use crate::results::output;
-use crate::results::report::NOISE_ROUNDS;
-use crate::types::{Exit, Failure, Job, OrExit, Protocol};
+use crate::plan::{Plan, workload};
+use crate::results::report::{self, Summary, VERDICTS_FILE};
+use crate::types::{Exit, Failure, FaultKind, Job, OrExit, Protocol};
+use crate::wire::security::Credentials;
 
-const RESAMPLE_COUNT: usize = 10_000;
-/// The minimum number of pairs for a meaningful bootstrap interval.
-const PAIRS_MIN: usize = 5;
-const JVM_WARMUP_SECS: u64 = 10;
+/// Without `--max-regression`, smaller changes count as no difference.
+const DEFAULT_TOLERANCE_PERCENT: f64 = 5.0;
 
 /// The compared metrics. Each has `Some(true)` if a higher value is better, `Some(false)` if a lower value is better, and `None`
 /// if it is reported without a verdict.
-const METRICS: [(&str, Option<bool>); 14] = [
+const METRICS: [(&str, Option<bool>); 16] = [
     ("ops_per_s", Some(true)),
+    ("closed_ops_per_s", Some(true)),
+    ("within_per_s", Some(true)),
     ("p50_us", Some(false)),
     ("p99_us", Some(false)),
     ("p999_us", Some(false)),
@@ -47,275 +46,237 @@ const METRICS: [(&str, Option<bool>); 14] = [
     ("flushes_per_s", None),
 ];
 
-/// One of the two compared systems. loadgen either starts it for each run or uses a running cluster.
-#[derive(Clone, Debug)]
-enum Side {
-    Managed(System, ProgramPaths),
-    Existing(Protocol, String),
+#[derive(clap::Args, Debug)]
+pub struct CompareArgs {
+    /// The system under test. NAME (quorate-native, quorate-zk, quorate-etcd, quorate-consul, zookeeper, etcd, consul) starts a
+    /// fresh cluster for every run. NAME@PROGRAM selects the binary, as in etcd@new/etcd (for ZooKeeper, the directory that contains
+    /// lib). TARGET=CLUSTER.json uses a running cluster, as in native=quorate-data/cluster.json
+    #[arg(long)]
+    a: String,
+    /// The baseline, in the same format as --a
+    #[arg(long)]
+    b: String,
+    /// Pairs of runs, in the order A B B A
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..))]
+    pairs: u16,
+    /// Exit with status 6 if A is worse than B by more than this, and with 7 if the noise is too large to tell
+    #[arg(long, value_name = "PERCENT")]
+    max_regression: Option<f64>,
+    /// The figures to which --max-regression applies [default: max_gap_ms with a fault, within_per_s with a ladder, p99_us in an
+    /// open loop, otherwise ops_per_s]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', requires = "max_regression")]
+    figures: Vec<String>,
+    /// Also write the verdicts to this file, as Markdown
+    #[arg(long, value_name = "FILE")]
+    summary: Option<PathBuf>,
+    /// The number of nodes that loadgen starts [default: 3]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
+    nodes: Option<u16>,
+    /// Start the clusters with mutual TLS for clients and peers, with new certificates
+    #[arg(long, conflicts_with = "tls_ca")]
+    tls: bool,
+    #[command(flatten)]
+    credentials: Credentials,
+    #[command(flatten)]
+    measure: MeasureArgs,
+    /// Store the runs and a report in this directory
+    #[arg(long, value_name = "DIR")]
+    results: Option<PathBuf>,
+    /// Print one JSON object instead of a table
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    hosts: HostArgs,
 }
 
-impl Side {
-    fn parse(text: &str, paths: &ProgramPaths) -> Result<Side> {
-        let (name, program) = text.split_once('@').map_or((text, None), |(name, path)| (name, Some(path)));
-        if let Ok(system) = System::from_str(name, true) {
-            if let Some(missing_path) = program.filter(|path| !Path::new(path).exists()) {
-                bail!("{missing_path:?} does not exist; write the path of the program after {name}@");
-            }
-            return Ok(Side::Managed(system, ProgramPaths { program: program.map(PathBuf::from), ..paths.clone() }));
+/// One of the two compared systems.
+struct Side {
+    label: String,
+    target: TargetArgs,
+    plan: Plan,
+}
+
+impl CompareArgs {
+    fn side(&self, text: &str) -> Result<Side> {
+        let mut target = TargetArgs { credentials: self.credentials.clone(), ..TargetArgs::default() };
+        let running = text.split_once('=').filter(|(name, _)| !name.contains('@'));
+        if let Some((name, _)) = running {
+            target.target =
+                Some(Protocol::from_str(name, true).map_err(|_| anyhow!("{name} is not a known protocol"))?);
+        } else {
+            let system = System::parse(text)?;
+            target.system = Some(System { tls: self.tls, nodes: self.nodes.unwrap_or(system.nodes), ..system });
         }
-        let (target, cluster) = text.split_once('=').with_context(|| {
-            format!(
-                "{text:?} is not SYSTEM, SYSTEM@PROGRAM or TARGET=CLUSTER.json; \
-                 `loadgen compare --help` lists the systems"
-            )
-        })?;
-        let target = Protocol::from_str(target, true).map_err(|_| anyhow!("{target} is not a known protocol"))?;
-        Ok(Side::Existing(target, cluster.into()))
+        let plan = Plan::from_args(&target, &self.measure.load_args())?;
+        let is_temporary = matches!(
+            self.measure.fault.fault.or(plan.default_fault),
+            None | Some(FaultKind::Pause | FaultKind::Partition)
+        );
+        let kills = !is_temporary || matches!(plan.job, Some(Job::Restart | Job::ReconnectStorm));
+        ensure!(
+            running.is_none() || !kills,
+            "this load kills servers, so loadgen must start them; name a system instead of {text}"
+        );
+        ensure!(running.is_none() || !self.tls, "--tls is for systems that loadgen starts; pass --tls-ca for {text}");
+        target.cluster = running.map(|(_, file)| file.into());
+        Ok(Side {
+            label: target.system.as_ref().map_or(plan.target.name(), |system| &system.name).into(),
+            target,
+            plan,
+        })
     }
 
-    fn name(&self) -> &'static str {
-        match self {
-            Side::Managed(system, _) => system.name(),
-            Side::Existing(target, _) => target.name(),
+    fn sides(&self) -> Result<[Side; 2]> {
+        let names = Vec::from_iter(METRICS.iter().filter_map(|(name, direction)| direction.map(|_| *name)));
+        ensure!(
+            self.figures.iter().all(|name| names.contains(&&**name)),
+            "--figures takes some of {}",
+            names.join(", ")
+        );
+        ensure!(self.max_regression.is_none_or(|percent| percent > 0.0), "--max-regression must be above 0");
+        if let Some(dir) = &self.results {
+            ensure!(
+                !dir.join("series.json").exists(),
+                "{} already contains results; pass another --results",
+                dir.display()
+            );
+        }
+        let [mut a, mut b] = [self.side(&self.a)?, self.side(&self.b)?];
+        if a.label == b.label {
+            a.label += "-a";
+            b.label += "-b";
+        }
+        Ok([a, b])
+    }
+
+    fn workload(&self) -> &str {
+        self.measure.load.workload.as_deref().unwrap_or("load")
+    }
+
+    /// The figures that decide the exit status.
+    fn deciding_figures(&self, plan: &Plan) -> Vec<&str> {
+        match self.max_regression {
+            None => Vec::new(),
+            _ if !self.figures.is_empty() => self.figures.iter().map(String::as_str).collect(),
+            _ if self.measure.fault.fault.or(plan.default_fault).is_some() => vec!["max_gap_ms"],
+            _ if self.measure.ladder.is_some() => vec!["within_per_s"],
+            _ => vec![if plan.is_open_loop() { "p99_us" } else { "ops_per_s" }],
         }
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Ratio {
-    pub median: f64,
-    pub low: f64,
-    pub high: f64,
-}
-
-impl Ratio {
-    /// Computes the median of the per-pair ratios and its 95% bootstrap confidence interval.
-    pub fn bootstrap(ratios: &[f64], seed: u64) -> Option<Ratio> {
-        if ratios.is_empty() {
-            return None;
-        }
-        let mut rng = Rng::new(seed);
-        let mut medians: Vec<f64> = (0..RESAMPLE_COUNT)
-            .map(|_| median(&mut (0..ratios.len()).map(|_| *rng.pick(ratios)).collect::<Vec<_>>()))
-            .collect();
-        medians.sort_by(f64::total_cmp);
-        let quantile = |fraction: f64| medians[((RESAMPLE_COUNT - 1) as f64 * fraction) as usize];
-        Some(Ratio { median: median(&mut ratios.to_vec()), low: quantile(0.025), high: quantile(0.975) })
-    }
-
-    pub fn is_significant(&self) -> bool {
-        self.low > 1.0 || self.high < 1.0
-    }
-}
-
-fn median(values: &mut [f64]) -> f64 {
-    values.sort_by(f64::total_cmp);
-    let middle = values.len() / 2;
-    if values.len() % 2 == 1 { values[middle] } else { (values[middle - 1] + values[middle]) / 2.0 }
-}
-
-/// Returns the order of the two runs in each pair, where `true` stands for system A. The order alternates, so that a gradual
-/// change in the machine's speed favours neither system.
-pub fn run_order(pairs: usize) -> Vec<[bool; 2]> {
-    (0..pairs).map(|pair| if pair % 2 == 0 { [true, false] } else { [false, true] }).collect()
+struct Comparison<'a> {
+    args: &'a CompareArgs,
+    sides: [Side; 2],
+    inventory: Inventory,
+    folder: Option<ResultsDir>,
+    pairs: Vec<[Value; 2]>,
+    exit: Exit,
 }
 
 pub fn run_command(args: &CompareArgs) -> Result<Exit, Failure> {
-    let parse_side = |text: &str| Side::parse(text, &args.programs).or_exit(Exit::Usage);
-    let (a, b) = (parse_side(&args.a)?, parse_side(&args.b)?);
-    let folder = args.results.as_deref().map(|dir| folder::open(dir, args, &a, &b)).transpose().or_exit(Exit::Usage)?;
-    let run_dir = |side: usize, round: &str| folder.as_ref().map(|folder| folder.run_dir(side, round));
-    let (mut pairs, mut noise_pair, mut exit, mut abort_reason) = (Vec::new(), None, Exit::Success, None);
-    let mut run_pairs = || -> Result<(), Failure> {
-        for (index, order) in run_order(args.pairs).into_iter().enumerate() {
-            let (mut result_a, mut result_b) = (Value::Null, Value::Null);
-            for is_a in order {
-                let results_dir = run_dir(usize::from(!is_a), &(index + 1).to_string());
-                let result = run_once(args, if is_a { &a } else { &b }, results_dir, &mut exit)?;
-                if is_a { result_a = result } else { result_b = result }
-            }
-            pairs.push((result_a, result_b));
-        }
-        if !args.no_noise {
-            // Run A twice more to estimate the noise.
-            let mut run_a = |round| run_once(args, &a, run_dir(0, round), &mut exit);
-            noise_pair = Some((run_a(NOISE_ROUNDS[0])?, run_a(NOISE_ROUNDS[1])?));
-        }
-        Ok(())
-    };
-    if let Err(failure) = run_pairs() {
-        if pairs.is_empty() {
-            return Err(failure);
-        }
-        abort_reason = Some(format!("{:#}", failure.error));
-        exit = Exit::Partial;
-    }
-    let (json, text) = report(args, &pairs, noise_pair.as_ref(), abort_reason, exit);
-    if let Some(Err(error)) = folder.map(|folder| folder.write_verdicts(&json)) {
-        eprintln!("loadgen: {error:#}; the results were not saved completely");
-        exit = Exit::Partial;
-    }
-    super::print_result(args.json, &json, &text);
-    Ok(exit)
-}
-
-/// Returns the warm-up time for both systems. If loadgen starts ZooKeeper for each run, the warm-up is long enough for the JVM's
-/// JIT compiler.
-fn warmup_secs(args: &CompareArgs) -> u64 {
-    let needs_jit = |side| matches!(Side::parse(side, &args.programs), Ok(Side::Managed(System::Zookeeper, _)));
-    if needs_jit(&args.a) || needs_jit(&args.b) { args.load.warmup.max(JVM_WARMUP_SECS) } else { args.load.warmup }
-}
-
-/// Runs the workload once against `side` and returns the result as JSON. Updates `exit` if the run is partial or invalid.
-fn run_once(args: &CompareArgs, side: &Side, results_dir: Option<PathBuf>, exit: &mut Exit) -> Result<Value, Failure> {
-    let (target, cluster, _running_cluster) = match side {
-        Side::Managed(system, programs) => {
-            let running_cluster =
-                RunningCluster::start(*system, programs).context(system.name()).or_exit(Exit::CannotConnect)?;
-            (system.protocol(), running_cluster.cluster_file(), Some(running_cluster))
-        }
-        Side::Existing(target, cluster) => (*target, cluster.into(), None),
-    };
-    let target_args = TargetArgs { target: Some(target), cluster: Some(cluster), ..TargetArgs::default() };
-    let mut plan = Plan::from_args(&target_args, &args.load).and_then(run::choose_servers).or_exit(Exit::Usage)?;
-    plan.warmup = warmup_secs(args);
-    if let Some(job) = plan.job {
-        return run_job(&plan, job, results_dir, exit);
-    }
-    let measurement = run::run(&plan, None, &mut Progress::new())?;
-    match output::find_problems(&plan, &measurement).exit_code() {
-        Exit::Partial => *exit = Exit::Partial,
-        run_exit if *exit == Exit::Success => *exit = run_exit,
-        _ => {}
-    }
-    let json = output::run_json(&plan, &measurement, None);
-    if let Some(dir) = results_dir {
-        results::write(&dir, &plan, &measurement, &json)
-            .with_context(|| format!("cannot write to {}", dir.display()))
-            .or_exit(Exit::Partial)?;
-    }
-    Ok(json)
-}
-
-/// Runs a scripted workload once and returns the result as JSON.
-fn run_job(plan: &Plan, job: Job, results_dir: Option<PathBuf>, exit: &mut Exit) -> Result<Value, Failure> {
-    if matches!(job, Job::Restart | Job::ReconnectStorm) {
-        let error = anyhow!("compare does not support workloads that kill servers; use `loadgen run` for each system");
-        return Err(error).or_exit(Exit::Usage);
-    }
-    let result = crate::jobs::run(plan, job)?;
-    if !result.problems.is_empty() {
-        *exit = Exit::Partial;
-    }
-    let json = crate::jobs::to_json(plan, &result);
-    if let Some(dir) = results_dir {
-        results::write_job(&dir, &json, &result.latency)
-            .with_context(|| format!("cannot write to {}", dir.display()))
-            .or_exit(Exit::Partial)?;
-    }
-    Ok(json)
-}
-
-/// Returns the comparison as JSON and as a text table.
-fn report(
-    args: &CompareArgs,
-    pairs: &[(Value, Value)],
-    noise: Option<&(Value, Value)>,
-    abort_reason: Option<String>,
-    exit: Exit,
-) -> (Value, String) {
-    let load = &args.load;
-    let secs = if load.phases.is_empty() { load.secs } else { load.phases.iter().map(|phase| phase.secs).sum() };
-    let mut text = format!(
-        "A = {}, B = {}, {} pairs, A B B A; {}, windows of {secs} s after {} s\n",
-        args.a,
-        args.b,
-        pairs.len(),
-        load.workload.as_deref().unwrap_or("custom workload"),
-        warmup_secs(args)
-    );
-    let _ = writeln!(
-        text,
-        "{:<22} {:>12} {:>12} {:>8} {:>17} {:>8}  verdict",
-        "", "A median", "B median", "A/B", "95 % interval", "A/A"
-    );
-    let mut rows = Vec::new();
-    for (metric, is_higher_better) in METRICS {
-        let value_of = |result: &Value| result[metric].as_f64().filter(|value| *value > 0.0);
-        let values: Vec<(f64, f64)> = pairs.iter().filter_map(|(a, b)| Some((value_of(a)?, value_of(b)?))).collect();
-        let ratios: Vec<f64> = values.iter().map(|(a, b)| a / b).collect();
-        let Some(ratio) = Ratio::bootstrap(&ratios, args.load.seed) else { continue };
-        let noise_ratio = noise.and_then(|(a, b)| Some(value_of(a)? / value_of(b)?));
-        // A difference counts as noise if two runs of the same system differ at least as much.
-        let is_within_noise =
-            noise_ratio.is_some_and(|noise_ratio| (ratio.median.ln()).abs() <= noise_ratio.ln().abs());
-        let verdict = match is_higher_better {
-            None => "",
-            Some(_) if !ratio.is_significant() || is_within_noise => "no difference",
-            Some(is_higher_better) if (ratio.median > 1.0) == is_higher_better => "A better",
-            Some(_) => "B better",
-        };
-        let (mut values_a, mut values_b): (Vec<f64>, Vec<f64>) = values.into_iter().unzip();
-        let _ = writeln!(
-            text,
-            "{metric:<22} {:>12.1} {:>12.1} {:>8.3} {:>8.3}-{:<8.3} {:>8}  {verdict}",
-            median(&mut values_a),
-            median(&mut values_b),
-            ratio.median,
-            ratio.low,
-            ratio.high,
-            noise_ratio.map_or("-".into(), |noise_ratio| format!("{noise_ratio:.3}"))
-        );
-        rows.push(json!({
-            "figure": metric, "a": median(&mut values_a), "b": median(&mut values_b), "ratio": ratio.median,
-            "low": ratio.low, "high": ratio.high, "ratios": ratios, "noise": noise_ratio, "verdict": verdict,
-        }));
-    }
-    if pairs.len() < PAIRS_MIN {
-        let _ = writeln!(
-            text,
-            "{} pairs: their interval is only the range of the ratios; run at least {PAIRS_MIN} for a confidence interval",
-            pairs.len()
-        );
-    }
-    let has_shortfall = |result: &Value| result["behind"].as_array().is_some_and(|list| !list.is_empty());
-    if pairs.iter().any(|(a, b)| has_shortfall(a) || has_shortfall(b)) {
-        text.push_str("BEHIND: a system did not sustain --rate, so its latencies reflect a growing queue\n");
-    }
-    if exit == Exit::Invalid || exit == Exit::Partial {
-        text.push_str("Some runs are INVALID or PARTIAL; to see why, repeat them with `loadgen run`\n");
-    }
-    if let Some(error) = &abort_reason {
-        let _ = writeln!(text, "PARTIAL: aborted after {} pairs: {error}", pairs.len());
-    }
-    let runs: Vec<Value> = pairs.iter().map(|(a, b)| json!({ "a": a, "b": b })).collect();
-    let json = json!({
-        "figures": rows, "pairs": runs, "invalid": exit == Exit::Invalid, "partial": abort_reason,
+    let sides = args.sides().or_exit(Exit::Usage)?;
+    let inventory = Inventory::connect(&args.hosts, sides.iter().any(|side| side.target.system.is_some()))?;
+    let (a, b, name) = (&sides[0].label, &sides[1].label, args.workload());
+    let description = workload::find(name).map_or("custom workload", |workload| workload.description);
+    let series = json!({
+        "title": format!("{a} against {b}: {name}"), "about": format!("A is {a}, B is {b}; runs in the order A B B A."),
+        "systems": [a, b], "workloads": [{ "name": name, "of": name, "what": description }],
     });
-    (json, text)
+    let folder = args
+        .results
+        .as_deref()
+        .map(|dir| ResultsDir::open(dir, series, &inventory))
+        .transpose()
+        .or_exit(Exit::Usage)?;
+    let mut comparison = Comparison { args, sides, inventory, folder, pairs: Vec::new(), exit: Exit::Success };
+    let abort_reason = match (0..args.pairs).try_for_each(|_| comparison.run_pair()) {
+        Err(failure) if comparison.pairs.is_empty() => return Err(failure),
+        result => result.err().map(|failure| format!("{:#}", failure.error)),
+    };
+    comparison.finish(abort_reason).or_exit(Exit::Partial)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn run_order_alternates_between_pairs() {
-        assert_eq!(run_order(3), [[true, false], [false, true], [true, false]]);
+impl Comparison<'_> {
+    fn run_pair(&mut self) -> Result<(), Failure> {
+        let (mut pair, round) = ([Value::Null, Value::Null], self.pairs.len() + 1);
+        // The order alternates, so that a gradual change in the machine's speed favours neither system.
+        for index in [1 - round % 2, round % 2] {
+            let Side { label, target, .. } = &self.sides[index];
+            let cluster = target.system.as_ref().map(|system| cluster::start(system, &self.inventory)).transpose()?;
+            if let Some((folder, cluster)) = self.folder.as_mut().zip(cluster.as_ref()) {
+                folder.add_version(label, cluster).or_exit(Exit::Partial)?;
+            }
+            let target = cluster::attach(target, &self.inventory, cluster.as_ref()).or_exit(Exit::Usage)?;
+            let dir = self.folder.as_ref().map(|folder| folder.run_dir(self.args.workload(), label, round));
+            let outcome = measure(&target, &self.args.measure, dir.as_deref())?;
+            cluster::check_interrupt()?;
+            (pair[index], self.exit) = (outcome.json, self.exit.or_worse(outcome.exit));
+        }
+        self.pairs.push(pair);
+        Ok(())
     }
 
-    #[test]
-    fn a_clear_difference_is_significant_and_noise_is_not() {
-        let clear_ratio = Ratio::bootstrap(&[2.0, 2.1, 1.9, 2.05, 1.95], 1).expect("pairs");
-        assert!(
-            clear_ratio.is_significant()
-                && clear_ratio.median == 2.0
-                && clear_ratio.low >= 1.9
-                && clear_ratio.high <= 2.1,
-            "{clear_ratio:?}"
-        );
-        let noise = Ratio::bootstrap(&[0.9, 1.1, 1.02, 0.98, 1.0], 1).expect("pairs");
-        assert!(!noise.is_significant(), "{noise:?}");
-        assert_eq!(Ratio::bootstrap(&[], 1), None);
+    fn figure(&self, metric: &str, is_higher_better: Option<bool>) -> Option<(Value, Option<Verdict>)> {
+        let value_of = |result: &Value| result[metric].as_f64().filter(|value| *value > 0.0);
+        let (a, b): (Vec<f64>, Vec<f64>) = self.pairs.iter().filter_map(|[a, b]| value_of(a).zip(value_of(b))).unzip();
+        let ratios = Vec::from_iter(a.iter().zip(&b).map(|(a, b)| a / b));
+        let (ratio, tolerance) =
+            (Ratio::from_pairs(&ratios), self.args.max_regression.unwrap_or(DEFAULT_TOLERANCE_PERCENT));
+        // The runs without a value may have been the worst ones.
+        let is_complete = ratios.len() == self.pairs.len();
+        let verdict = is_higher_better.map(|is_higher_better| {
+            if is_complete { ratio.verdict(is_higher_better, tolerance / 100.0) } else { Verdict::Unknown }
+        });
+        let row = json!({
+            "figure": metric, "a": Summary::from_values(&a)?.median, "b": Summary::from_values(&b)?.median, "ratio": ratio.mean,
+            "low": ratio.low, "high": ratio.high, "ratios": ratios, "verdict": verdict,
+        });
+        Some((row, verdict))
+    }
+
+    /// Describes the first run with each kind of problem.
+    fn problems(&self) -> impl Iterator<Item = String> {
+        let kinds = [
+            ("INVALID", "/invalid/0"),
+            ("PARTIAL", "/partial/0"),
+            ("BEHIND", "/behind/0"),
+            ("FAILED", "/check/report/examples/0"),
+        ];
+        kinds.into_iter().filter_map(|(kind, pointer)| {
+            let mut runs = self.pairs.iter().flat_map(|pair| pair.iter().zip(["A", "B"]));
+            runs.find_map(|(run, side)| Some(format!("{kind} run of {side}: {}.", run.pointer(pointer)?.as_str()?)))
+        })
+    }
+
+    fn finish(self, abort_reason: Option<String>) -> Result<Exit> {
+        let (args, mut notes) = (self.args, Vec::from_iter(self.problems()));
+        let figures = Vec::from_iter(METRICS.iter().filter_map(|(metric, direction)| self.figure(metric, *direction)));
+        let mut exit = self.exit.or_worse(Exit::for_run(abort_reason.is_some(), false));
+        for name in args.deciding_figures(&self.sides[0].plan) {
+            let (code, text) = match figures.iter().find(|(row, _)| row["figure"] == name).and_then(|figure| figure.1) {
+                Some(Verdict::Worse) => (Exit::Regression, "**regression**"),
+                Some(Verdict::Unknown) => (Exit::CannotTell, "**cannot tell**; use more --pairs or quieter machines"),
+                None => (Exit::CannotTell, "**cannot tell**, because the runs lack this figure; pass --figures"),
+                Some(_) => (Exit::Success, "no regression"),
+            };
+            notes.push(format!("{name}, with a limit of {} %: {text}.", args.max_regression.unwrap_or_default()));
+            exit = exit.or_worse(code);
+        }
+        let rows = Vec::from_iter(figures.into_iter().map(|(row, _)| row));
+        let verdicts =
+            json!({ "figures": rows, "notes": notes, "invalid": self.exit == Exit::Invalid, "partial": abort_reason });
+        let (a, b, count, secs) = (&args.a, &args.b, self.pairs.len(), self.sides[0].plan.secs);
+        let text =
+            format!("A is `{a}`, B is `{b}`: {count} pairs of {secs} s.\n\n{}", report::verdicts_table(&verdicts));
+        let mut json = verdicts.clone();
+        json["pairs"] = self.pairs.iter().map(|[a, b]| json!({ "a": a, "b": b })).collect();
+        super::print_result(args.json, &json, &text);
+        args.summary.iter().try_for_each(|path| write_text(path, &text))?;
+        if let Some(folder) = &self.folder {
+            folder.write(VERDICTS_FILE, &verdicts)?;
+            report::write_folder(&folder.dir)?;
+        }
+        Ok(exit)
     }
 }

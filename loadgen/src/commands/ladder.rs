@@ -10,6 +10,7 @@ use anyhow::{Result, anyhow};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::measure::Outcome;
 use crate::clock::MILLI;
 use crate::load::error::RunError;
 use crate::load::measurement::Measurement;
@@ -69,18 +70,12 @@ struct RateStep {
     is_invalid: bool,
 }
 
-pub struct LadderResult {
-    pub json: Value,
-    pub text: String,
-    pub exit: Exit,
-}
-
 pub fn find_max_rate(
     plan: &Plan,
     objective: &Objective,
     dir: Option<&Path>,
     observer: &mut dyn RunObserver,
-) -> Result<LadderResult, RunError> {
+) -> Result<Outcome, RunError> {
     let closed_loop_measurement = run::run(plan, None, observer)?;
     let max_rate = closed_loop_measurement.total.successes() as f64 * plan.batch as f64 / closed_loop_measurement.secs;
     let mut partial_reasons = output::find_problems(plan, &closed_loop_measurement).partial_reasons;
@@ -169,7 +164,7 @@ fn report(
     steps: Vec<RateStep>,
     closed_loop_json: Value,
     partial_reasons: Vec<String>,
-) -> LadderResult {
+) -> Outcome {
     let mut text = format!("closed loop: {max_rate:.0} ops/s; open loops of {} s each:\n", plan.secs);
     let _ = writeln!(text, "{:>12} {:>12} {:>10} {:>10} {:>10}", "rate/s", "ops/s", "p50 us", "p99 us", "p99.9 us");
     let mut steps_json = Vec::new();
@@ -202,7 +197,7 @@ fn report(
         "objective": objective, "closed_ops_per_s": output::round(max_rate), "within_per_s": best_rate,
         "invalid": invalid_reasons, "partial": partial_reasons, "steps": steps_json, "closed": closed_loop_json, "plan": plan,
     });
-    LadderResult { json, text, exit: Exit::for_run(!partial_reasons.is_empty(), is_invalid) }
+    Outcome { json, text, exit: Exit::for_run(!partial_reasons.is_empty(), is_invalid) }
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use serde_json::Map;
 
 use super::{JobContext, JobResult, SESSION_MS, UsageMeter, median, millis};
 use crate::clock::{MILLI, SECOND};
-use crate::cluster::procfs;
+use crate::hosts::Process;
 use crate::load::error::RunError;
 use crate::load::pool::{ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
@@ -51,7 +51,7 @@ pub(super) fn measure_fanout<'a, T: ClientProtocol>(
             set_watches(ctx, first_watcher, watch)?;
         }
         ctx.pause(SETTLE_TIME);
-        if round_index == 0 && !plan.pids.is_empty() {
+        if round_index == 0 && !plan.processes.is_empty() {
             metrics.insert("watches_mb".into(), round(memory_mb(plan) - memory_before_mb));
         }
         let is_measured = round_index >= plan.warmup.min(2);
@@ -72,7 +72,7 @@ pub(super) fn measure_fanout<'a, T: ClientProtocol>(
         ctx.pause((write_time + SECOND).saturating_sub(ctx.clock.now()));
     }
     metrics.remove("server_cpu_percent");
-    if event_count > 0 && !plan.pids.is_empty() {
+    if event_count > 0 && !plan.processes.is_empty() {
         metrics.insert("server_cpu_us_per_op".into(), round(server_cpu_us / event_count as f64));
     }
     if event_count > 0 {
@@ -94,7 +94,7 @@ pub(super) fn measure_fanout<'a, T: ClientProtocol>(
 
 /// Returns the total resident memory of all servers, in MiB.
 pub(super) fn memory_mb(plan: &Plan) -> f64 {
-    let usages = plan.pids.iter().filter_map(|&pid| procfs::usage(pid));
+    let usages = plan.processes.iter().filter_map(Process::usage);
     usages.map(|usage| usage.rss_kb as f64 / 1024.0).sum()
 }
 

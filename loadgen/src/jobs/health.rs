@@ -91,8 +91,8 @@ pub fn run_registrations<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, Ru
     metrics.insert("ops_per_s".into(), round((plan.client_count() - failure_count) as f64 / secs));
     metrics.insert("errors".into(), failure_count.into());
     ctx.pause(SECOND);
-    if !plan.pids.is_empty() {
-        metrics.insert("rss_mb_per_node".into(), round(memory_mb(plan) / plan.pids.len() as f64));
+    if !plan.processes.is_empty() {
+        metrics.insert("rss_mb_per_node".into(), round(memory_mb(plan) / plan.processes.len() as f64));
     }
     let problems = if failure_count > 0 { vec![format!("{failure_count} services were rejected")] } else { Vec::new() };
     Ok(JobResult { metrics, latency: result.latency, problems })

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 
 use crate::clock::{Clock, SECOND};
-use crate::cluster::procfs::{self, MachineStats, Usage};
+use crate::hosts::{Sample, procfs};
 use crate::plan::Plan;
 use crate::results::output::{add_machine_metrics, per_op, round, server_json};
 
@@ -11,21 +11,17 @@ use crate::results::output::{add_machine_metrics, per_op, round, server_json};
 pub struct UsageMeter<'a> {
     plan: &'a Plan,
     clock: Clock,
-    servers: Vec<(u32, Option<Usage>)>,
-    machine_before: MachineStats,
+    first_sample: Sample,
     client_cpu_before_us: u64,
     start: u64,
 }
 
 impl UsageMeter<'_> {
     pub fn start(plan: &Plan, clock: Clock) -> UsageMeter<'_> {
-        let servers = plan.pids.iter().map(|&pid| (pid, procfs::usage(pid))).collect();
-        let machine_before = MachineStats::now(plan.disk.as_deref());
         UsageMeter {
             plan,
             clock,
-            servers,
-            machine_before,
+            first_sample: Sample::take(&plan.processes),
             client_cpu_before_us: procfs::process_cpu_us(),
             start: clock.now(),
         }
@@ -35,8 +31,8 @@ impl UsageMeter<'_> {
     pub fn stop(self, ops: u64) -> Map<String, Value> {
         let secs = (self.clock.now() - self.start) as f64 / 1e9;
         let mut metrics = Map::new();
-        let usages: Vec<(u32, Usage, Usage)> =
-            self.servers.iter().filter_map(|&(pid, before)| Some((pid, before?, procfs::usage(pid)?))).collect();
+        let sample = Sample::take(&self.plan.processes);
+        let usages = sample.servers_since(&self.first_sample, &self.plan.processes);
         if !usages.is_empty() {
             let cpu_us: u64 = usages.iter().map(|(_, before, after)| after.cpu_since(before)).sum();
             metrics.insert("server_cpu_us_per_op".into(), per_op(cpu_us, ops));
@@ -45,8 +41,7 @@ impl UsageMeter<'_> {
         metrics
             .insert("client_cpu_us_per_op".into(), per_op(procfs::process_cpu_us() - self.client_cpu_before_us, ops));
         metrics.insert("servers".into(), usages.iter().map(server_json).collect());
-        let machine = MachineStats::now(self.plan.disk.as_deref()).since(&self.machine_before);
-        add_machine_metrics(self.plan, &machine, secs, &mut metrics);
+        add_machine_metrics(&sample.machines.since(&self.first_sample.machines), secs, &mut metrics);
         metrics
     }
 }

@@ -24,7 +24,7 @@ fn max_in_flight(target: Protocol, is_async: bool) -> usize {
         (true, Protocol::Zk | Protocol::Native) => usize::MAX,
         // More requests would exceed HTTP/2's initial flow-control window.
         (true, Protocol::Etcd) => 100,
-        (true, Protocol::Consul | Protocol::Dns) => 16,
+        (true, _) => 16,
     }
 }
 

@@ -1,11 +1,9 @@
 //! Measures a cold start from a log or a snapshot. The job writes data, kills all servers, drops the page cache if permitted, and
 //! runs the user's restart command. It reports the time until the first successful read and write.
 
-use std::fs;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::{Map, Value};
 
 use super::{JobResult, millis};
@@ -24,7 +22,6 @@ const FILL_DEPTH: usize = 32;
 const FILL_KEYS: u64 = 10_000;
 
 pub fn run(plan: &Plan) -> Result<JobResult, RunError> {
-    let command = plan.restart_cmd.as_ref().expect("the plan requires --restart-cmd");
     let fill_plan = Plan { job: None, depth: FILL_DEPTH, keys: FILL_KEYS, reads: 0.0, warmup: 0, ..plan.clone() };
     let fill_result = run::run(&fill_plan, None, &mut NoopObserver)?;
     let log_bytes: u64 =
@@ -32,20 +29,17 @@ pub fn run(plan: &Plan) -> Result<JobResult, RunError> {
     if let Some(command) = &plan.snapshot_cmd {
         fault::run_shell("--snapshot-cmd", command, None).map_err(RunError::local)?;
     }
-    for pid in plan.pids.iter().filter_map(|&pid| Pid::from_raw(pid as i32)) {
-        // A failure means that the process has already exited.
-        let _ = kill_process(pid, Signal::KILL);
-    }
+    // A failure means that the process has already exited.
+    plan.processes.iter().for_each(|process| _ = process.signal(Signal::KILL));
     std::thread::sleep(Duration::from_millis(500));
-    let is_cache_cold = fs::write("/proc/sys/vm/drop_caches", "3").is_ok();
+    let is_cache_cold = plan.processes.iter().all(|process| process.run("echo 3 >/proc/sys/vm/drop_caches").is_ok());
 
     let clock = Clock::start();
-    let mut child = Command::new("sh")
-        .args(["-c", command])
-        // Keep the command's output out of the printed result.
-        .stdout(Stdio::null())
-        .spawn()
-        .map_err(|error| RunError::Local(format!("--restart-cmd: {error}")))?;
+    let (command, processes) = (plan.restart_cmd.clone(), plan.processes.clone());
+    let restart = std::thread::spawn(move || match command {
+        Some(command) => fault::run_shell("--restart-cmd", &command, None),
+        None => processes.iter().try_for_each(|process| process.restart()),
+    });
     let probe_plan = Plan { keys: 1, ..plan.clone() };
     let (mut first_read_at, mut first_write_at, mut attempts) = (0, 0, 0u64);
     while clock.now() < RESTART_TIMEOUT && (first_read_at == 0 || first_write_at == 0) {
@@ -58,11 +52,8 @@ pub fn run(plan: &Plan) -> Result<JobResult, RunError> {
         }
         std::thread::sleep(Duration::from_millis(5));
     }
-    let status = child.wait().map_err(|error| RunError::Local(format!("--restart-cmd: {error}")))?;
-    let mut problems = Vec::new();
-    if !status.success() {
-        problems.push(format!("--restart-cmd ended with {status}"));
-    }
+    let error = restart.join().expect("the thread does not panic").err();
+    let mut problems = Vec::from_iter(error.map(|error| format!("{error:#}")));
     let mut metrics = Map::new();
     for (name, time) in [("reads_after_ms", first_read_at), ("writes_after_ms", first_write_at)] {
         if time == 0 {

@@ -1,7 +1,7 @@
 //! Reconnection storm. Kills a follower that serves many sessions, measures how long the sessions take to resume on other
 //! servers, and counts the lost sessions.
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use super::{JobContext, JobResult, SESSION_MS, UsageMeter, millis};
 use crate::clock::SECOND;
@@ -17,7 +17,7 @@ const RECONNECT_TIMEOUT: u64 = 60 * SECOND;
 pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let leader = find_leader(plan.target, &plan.nodes, &plan.security)
         .map_err(|error| RunError::Prepare(format!("{error:#}")))?;
-    let follower = plan.nodes.iter().find(|node| node.id != leader.id && node.pid > 0);
+    let follower = plan.nodes.iter().find(|node| node.id != leader.id && node.process.is_some());
     let victim = follower.ok_or_else(|| RunError::Prepare("the cluster file has no pid of a follower".into()))?.clone();
     let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
     let clock = ctx.clock;
@@ -29,8 +29,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         return Err(RunError::Prepare("the follower has no clients, or it is the only server".into()));
     }
     let meter = UsageMeter::start(plan, clock);
-    let pid = Pid::from_raw(victim.pid as i32).expect("the pid is not 0");
-    kill_process(pid, Signal::KILL).map_err(|error| RunError::Local(format!("pid {}: {error}", victim.pid)))?;
+    victim.process().and_then(|process| process.signal(Signal::KILL)).map_err(RunError::local)?;
     let killed_at = clock.now();
     let (mut latency, mut reconnected_count, mut lost_sessions, mut redial_count) = (histogram(), 0usize, 0u64, 0u64);
     let mut reconnect_times = Vec::new();

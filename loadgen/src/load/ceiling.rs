@@ -5,6 +5,8 @@ use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 
+use crate::hosts::inventory::LoadHosts;
+use crate::hosts::{Host, Process};
 use crate::load::error::RunError;
 use crate::load::measurement::Ceiling;
 use crate::load::observer::NoopObserver;
@@ -41,7 +43,9 @@ impl Drop for NullServer {
 /// Measures the ceiling for `secs` seconds. Returns `None` if `secs` is 0, or if the plan has a job other than `Job::Create`,
 /// because the client's speed does not limit those jobs.
 pub fn measure(plan: &Plan, secs: u64) -> Result<Option<Ceiling>, RunError> {
-    if secs == 0 || plan.job.is_some_and(|job| job != Job::Create) {
+    // The null server is local, and has neither TLS nor the rivals' protocols.
+    let is_supported = matches!(plan.load_hosts, LoadHosts::Local) && plan.target.has_reads() && !plan.tls;
+    if secs == 0 || !is_supported || plan.job.is_some_and(|job| job != Job::Create) {
         return Ok(None);
     }
     let (server, address) =
@@ -49,7 +53,7 @@ pub fn measure(plan: &Plan, secs: u64) -> Result<Option<Ceiling>, RunError> {
     let probe_plan = Plan {
         job: None,
         servers: vec![address],
-        pids: vec![server.0.id()],
+        processes: vec![Process::existing(Host::local(), server.0.id(), None)],
         nodes: Vec::new(),
         fault: None,
         rate: 0.0,

@@ -21,6 +21,12 @@ impl RunError {
         RunError::Local(format!("{error:#}"))
     }
 
+    pub fn on_host(mut self, host: &str) -> RunError {
+        let (RunError::Connect(text) | RunError::Prepare(text) | RunError::Local(text)) = &mut self;
+        *text = format!("the worker on {host}: {text}");
+        self
+    }
+
     pub fn epoll(error: std::io::Error) -> RunError {
         RunError::Local(format!("epoll: {error}"))
     }

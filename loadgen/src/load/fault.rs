@@ -2,16 +2,19 @@
 //! command.
 
 use std::process::{Command, Stdio};
+use std::sync::atomic::Ordering;
 use std::thread;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::ValueEnum;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde::Serialize;
 
 use crate::cluster::leader::{Node, find_leader};
+use crate::hosts::agent::Request;
 use crate::load::probe;
+use crate::load::shared::stop_flag;
 use crate::plan::{Fault, Plan};
 use crate::types::FaultKind;
 use crate::wire::{Op, OpKind};
@@ -25,6 +28,8 @@ pub struct FaultReport {
     #[serde(rename = "what")]
     pub kind: String,
     pub node: Option<u64>,
+    /// The number of faults of `--fault mixed`.
+    pub count: Option<usize>,
     /// The time of the injection, in seconds since the start of the window.
     pub at_s: f64,
     /// The duration of the injection, such as the run time of the command or the length of the pause.
@@ -64,6 +69,8 @@ fn apply_fault(fault: &Fault, plan: &Plan) -> Result<FaultReport> {
             thread::sleep(Duration::from_secs_f64(fault.pause_secs));
             send_signal(&leader, Signal::CONT)?;
         }
+        FaultKind::Partition => partition(&leader, &plan.nodes, fault.pause_secs)?,
+        FaultKind::Mixed => report.count = Some(inject_in_turn(fault, plan)?),
         FaultKind::RollingRestart | FaultKind::RollingKill => {
             for node in followers.chain([&leader]) {
                 send_signal(node, if fault_kind == FaultKind::RollingKill { Signal::KILL } else { Signal::TERM })?;
@@ -99,23 +106,62 @@ pub fn run_shell(flag: &str, command: &str, node: Option<u64>) -> Result<()> {
 }
 
 fn send_signal(node: &Node, signal: Signal) -> Result<()> {
-    let pid = Pid::from_raw(node.pid as i32).context("the cluster file has no pid for this node")?;
-    kill_process(pid, signal).with_context(|| format!("cannot signal process {}", node.pid))
+    node.process()?.signal(signal)
+}
+
+/// Returns the number of faults. The end of the window has none, so that the keys can be read back.
+fn inject_in_turn(fault: &Fault, plan: &Plan) -> Result<usize> {
+    ensure!(
+        plan.restart_cmd.is_none(),
+        "--fault mixed needs servers that loadgen has started; use --system or a suite"
+    );
+    let (start, pause, mut count) = (Instant::now(), Duration::from_secs_f64(fault.pause_secs), 0);
+    let has_time = || (start.elapsed() + 3 * pause).as_secs_f64() < plan.secs as f64 - fault.at_secs;
+    while has_time() && !stop_flag().load(Ordering::Relaxed) {
+        let kind = [FaultKind::Kill, FaultKind::Pause, FaultKind::Partition][count % 3];
+        let victim = apply_fault(&Fault { kind: Some(kind), ..fault.clone() }, plan)?.node;
+        if let Some(node) = plan.nodes.iter().find(|node| kind == FaultKind::Kill && Some(node.id) == victim) {
+            thread::sleep(pause);
+            restart_node(plan, node)?;
+        }
+        thread::sleep(pause);
+        count += 1;
+    }
+    Ok(count)
+}
+
+/// Drops all packets between a node and the others. The kernel removes the rules when `nft` exits, so they cannot stay behind.
+fn partition(node: &Node, nodes: &[Node], secs: f64) -> Result<()> {
+    let others =
+        Vec::from_iter(nodes.iter().filter(|other| other.id != node.id).map(|other| other.address.ip().to_string()));
+    let is_alone = !others.contains(&node.address.ip().to_string()) && !node.address.ip().is_loopback();
+    ensure!(is_alone, "a partition needs a host for each server; see scripts/lab");
+    let chain = |hook, field| {
+        format!("chain {hook} {{ type filter hook {hook} priority 0; ip {field} {{ {} }} drop; }};", others.join(", "))
+    };
+    let rules = format!("table ip loadgen {{ flags owner; {} {} }}", chain("input", "saddr"), chain("output", "daddr"));
+    let host = &node.process()?.host;
+    let pid = host.call(Request::Spawn(format!("{{ echo '{rules}'; sleep infinity; }} | nft -i")))?;
+    thread::sleep(Duration::from_secs_f64(secs));
+    let result = host.call::<String>(Request::Run("nft list table ip loadgen".into()));
+    result.context("a partition needs root and nft").and(host.call(Request::Stop(pid)))
+}
+
+/// Starts a killed node again, with the user's command if there is one.
+pub fn start_node(plan: &Plan, node: &Node) -> Result<()> {
+    match &plan.restart_cmd {
+        Some(command) => run_shell("--restart-cmd", command, Some(node.id)),
+        None => node.process()?.restart(),
+    }
 }
 
 /// Waits for a node's process to exit, restarts the node, and waits until it serves reads.
 fn restart_node(plan: &Plan, node: &Node) -> Result<()> {
-    let command = plan.restart_cmd.as_deref().context("--restart-cmd is missing")?;
     let deadline = Instant::now() + RESTART_TIMEOUT;
-    // A zombie counts as exited, because it has released its ports and files.
-    let is_running = || {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", node.pid)).unwrap_or_default();
-        !stat.is_empty() && !stat.contains(") Z ")
-    };
-    while is_running() && Instant::now() < deadline {
+    while node.process()?.is_running() && Instant::now() < deadline {
         thread::sleep(Duration::from_millis(20));
     }
-    run_shell("--restart-cmd", command, Some(node.id))?;
+    start_node(plan, node)?;
     while Instant::now() < deadline {
         if probe::is_serving(&probe::single_server_plan(plan, node.address), OpKind::Read) {
             return Ok(());
@@ -128,19 +174,18 @@ fn restart_node(plan: &Plan, node: &Node) -> Result<()> {
 /// Writes a marker key through another node, restarts `node`, and waits until `node` has the key. Returns the elapsed
 /// milliseconds.
 fn measure_catch_up(plan: &Plan, node: &Node) -> Result<f64> {
-    let command = plan.restart_cmd.clone().context("--restart-cmd is missing")?;
     let other_node =
         plan.nodes.iter().find(|other_node| other_node.id != node.id).context("the cluster has only one server")?;
     let start = Instant::now();
     // Use the current time as the value's stamp, because no earlier run can have written it.
-    let stamp = SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |now| now.as_nanos() as u64);
+    let stamp = crate::clock::wall_time();
     let marker = Op { kind: OpKind::Write, key: plan.keys, stamp };
     let other_plan = probe::single_server_plan(plan, other_node.address);
     probe::run_op(&other_plan, Op { kind: OpKind::Create, ..marker });
     probe::run_op(&other_plan, marker)
         .context("cannot write the key that is used to check whether a node has caught up")?;
-    let id = node.id;
-    let restart_thread = thread::spawn(move || run_shell("--restart-cmd", &command, Some(id)));
+    let (own_plan, own_node) = (plan.clone(), node.clone());
+    let restart_thread = thread::spawn(move || start_node(&own_plan, &own_node));
     let node_plan = probe::single_server_plan(plan, node.address);
     let read_marker = Op { kind: OpKind::Read, ..marker };
     while start.elapsed() < RESTART_TIMEOUT {

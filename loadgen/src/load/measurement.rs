@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use serde::Serialize;
 
-use crate::cluster::procfs::{MachineStats, Usage};
+use crate::hosts::procfs::{MachineStats, Usage};
 use crate::load::aggregator::SecondStats;
 use crate::load::fault;
 use crate::load::packed::PackedHistograms;
@@ -33,6 +33,8 @@ pub struct Measurement {
     /// The summed resource usage of all servers, sampled once per second.
     pub server_series: Vec<Usage>,
     pub client_cpu_us: u64,
+    /// Empty if this process has generated the whole load.
+    pub workers: Vec<super::subprocess::WorkerReport>,
     /// The activity of the servers' disk and of the loopback interface. It includes all other processes of the machine.
     pub machine: MachineStats,
     /// The per-second breakdown of `machine`.
@@ -44,7 +46,7 @@ pub struct Measurement {
     /// The causes of the writes above the p99, the most frequent first.
     pub tail: Vec<super::tail::Cause>,
     pub ceiling: Option<Ceiling>,
-    /// The files in which the operations were recorded for `loadgen verify`, one per thread.
+    /// The files in which the operations were recorded for `loadgen verify`, one per thread or worker.
     pub history_files: Vec<PathBuf>,
     /// The most recent connection error.
     pub last_error: Option<String>,

@@ -18,6 +18,7 @@ use crate::wire::consul::ConsulDriver;
 use crate::wire::dns::DnsDriver;
 use crate::wire::etcd::EtcdDriver;
 use crate::wire::native::NativeDriver;
+use crate::wire::rivals::{FrameDriver, NatsDriver};
 use crate::wire::zk::ZkDriver;
 use crate::wire::{Driver, Op, OpKind};
 
@@ -42,6 +43,8 @@ pub fn run_op(plan: &Plan, op: Op) -> Option<u64> {
         Protocol::Etcd => run_op_with::<EtcdDriver>(plan, op),
         Protocol::Consul => run_op_with::<ConsulDriver>(plan, op),
         Protocol::Dns => run_op_with::<DnsDriver>(plan, op),
+        Protocol::Nats => run_op_with::<NatsDriver>(plan, op),
+        Protocol::Frames => run_op_with::<FrameDriver>(plan, op),
     }
 }
 

@@ -10,7 +10,8 @@ use anyhow::{Result, anyhow};
 
 use crate::clock::{Clock, MILLI, SECOND};
 use crate::cluster::leader::find_leader;
-use crate::cluster::procfs::{self, MachineStats, Usage};
+use crate::hosts::Sample;
+use crate::hosts::procfs::{self, Usage};
 use crate::load::aggregator::Aggregator;
 use crate::load::error::RunError;
 use crate::load::fault;
@@ -53,13 +54,12 @@ pub fn run(plan: &Plan, history_path: Option<&Path>, observer: &mut dyn RunObser
     let gap_tracker =
         Arc::new(if plan.fault.is_some() { GapTracker::recording_all_gaps() } else { GapTracker::default() });
     let (report_sender, reports) = channel();
-    let processes = (plan.procs > 1).then(|| ProcessPool::spawn(plan, history_path, clock));
-    let processes = processes.transpose().map_err(RunError::local)?;
+    let processes = ProcessPool::spawn(plan, clock).map_err(|error| RunError::Connect(format!("{error:#}")))?;
     let shared = SharedState::new(1 + if processes.is_some() { plan.procs } else { plan.threads }, stop_flag());
     let context = RunContext { plan, history_path, clock, gap_tracker: &gap_tracker, shared: &shared };
     let measurement = thread::scope(|scope| {
         match &processes {
-            Some(processes) => processes.spawn_proxies(scope, &shared, &report_sender),
+            Some(processes) => processes.spawn_proxies(scope, context, &report_sender),
             None => spawn_workers(scope, context, 0..plan.threads, &report_sender),
         }
         drop(report_sender);
@@ -82,7 +82,7 @@ fn coordinate(
         }
     }
     let watchers = WatcherPool::start(plan, clock);
-    let warmup_start = clock.now() + 20 * MILLI;
+    let warmup_start = clock.now() + processes.map_or(20 * MILLI, |pool| 100 * MILLI + 2 * pool.longest_round_trip);
     let (start, end) = (warmup_start + plan.warmup * SECOND, warmup_start + (plan.warmup + plan.secs) * SECOND);
     gap_tracker.on_write(start);
     shared.warmup_start.store(warmup_start, Ordering::SeqCst);
@@ -104,30 +104,25 @@ fn coordinate(
         aggregator.drain(reports, observer);
     }
     sleep_unless_stopped(clock, start, &is_stopped);
-    let usage_before: Vec<Option<Usage>> = plan.pids.iter().map(|&pid| procfs::usage(pid)).collect();
-    let total_client_cpu_us = || procfs::process_cpu_us() + processes.map_or(0, ProcessPool::cpu_us);
-    let client_cpu_before = total_client_cpu_us();
-    let machine_before = MachineStats::now(plan.disk.as_deref());
+    let (first_sample, client_cpu_before) = (Sample::take(&plan.processes), procfs::process_cpu_us());
     let steal_sampler = plan.explain.then(|| thread::spawn(move || tail::sample_stolen_time(clock, end)));
     let fault = plan.fault.clone().map(|fault| {
         let plan = plan.clone();
         thread::spawn(move || {
-            clock.sleep_until(start + (fault.at_secs * 1e9) as u64);
+            let is_stopped = || stop_flag().load(Ordering::Relaxed);
+            sleep_unless_stopped(clock, start + (fault.at_secs * 1e9) as u64, &is_stopped);
+            anyhow::ensure!(!is_stopped(), "the run was interrupted");
             fault::inject(&fault, &plan, (clock.now() - start) as f64 / 1e9)
         })
     });
-    let (mut server_series, mut machine_series, mut previous_machine_stats) = (Vec::new(), Vec::new(), machine_before);
-    let mut latest_usage = usage_before.clone();
+    let (mut server_series, mut machine_series, mut sample) = (Vec::new(), Vec::new(), first_sample.clone());
     for second in 1..=plan.secs {
         sleep_unless_stopped(clock, start + second * SECOND, &is_stopped);
-        for (usage, &pid) in latest_usage.iter_mut().zip(&plan.pids) {
-            // Keep the last sample of a server that has died.
-            *usage = procfs::usage(pid).or(*usage);
-        }
-        server_series.push(Usage::sum(latest_usage.iter().flatten()));
-        let machine_stats = MachineStats::now(plan.disk.as_deref());
-        machine_series.push(machine_stats.since(&previous_machine_stats));
-        previous_machine_stats = machine_stats;
+        let previous = std::mem::replace(&mut sample, Sample::take(&plan.processes));
+        // Keep the last sample of a server that has died.
+        sample.servers.iter_mut().zip(previous.servers).for_each(|(usage, previous)| *usage = usage.or(previous));
+        server_series.push(Usage::sum(sample.servers.iter().flatten()));
+        machine_series.push(sample.machines.since(&previous.machines));
         if is_stopped() {
             break;
         }
@@ -135,8 +130,8 @@ fn coordinate(
             aggregator.drain(reports, observer);
         }
     }
-    let client_cpu_us = total_client_cpu_us() - client_cpu_before;
-    let machine = MachineStats::now(plan.disk.as_deref()).since(&machine_before);
+    let own_cpu_us = procfs::process_cpu_us() - client_cpu_before;
+    sample.error.iter().for_each(|error| shared.add_note(format!("a server's usage is unknown: {error}")));
     let now = clock.now();
     if is_stopped() && now < end {
         if now < start + MILLI {
@@ -147,9 +142,6 @@ fn coordinate(
             watchers.set_window(start, now);
         }
         shared.add_note(format!("the run was interrupted after {:.1} of {} s", (now - start) as f64 / 1e9, plan.secs));
-        if let Some(processes) = processes {
-            processes.interrupt();
-        }
     }
     let end = end.min(now);
     gap_tracker.on_write(end);
@@ -171,7 +163,7 @@ fn coordinate(
     let tail = steal_sampler
         .and_then(|thread| explain(thread.join().ok()?).map_err(|error| shared.add_note(error.to_string())).ok());
     let notes = std::mem::take(&mut *shared.notes.lock().expect("not poisoned"));
-    let servers = plan.pids.iter().zip(usage_before).zip(latest_usage);
+    let workers = processes.map(ProcessPool::reports).unwrap_or_default();
     Some(Measurement {
         secs: (end - start) as f64 / 1e9,
         total: aggregator.total,
@@ -181,17 +173,18 @@ fn coordinate(
         max_gap: (plan.reads < 100.0).then_some(longest_gap),
         max_gap_start: gap_start.saturating_sub(start),
         write_gaps: processes.map_or_else(|| gap_tracker.recorded_gaps(), ProcessPool::gaps),
-        servers: servers.filter_map(|((&pid, usage_before), after)| Some((pid, usage_before?, after?))).collect(),
+        servers: sample.servers_since(&first_sample, &plan.processes),
         server_series,
-        client_cpu_us,
-        machine,
+        client_cpu_us: processes.map_or(own_cpu_us, |_| workers.iter().map(|worker| worker.cpu_us).sum()),
+        workers,
+        machine: sample.machines.since(&first_sample.machines),
         machine_series,
         fault: fault
             .map(|thread| thread.join().unwrap_or_else(|_| Err(anyhow!("the fault injection thread panicked")))),
         watcher_stats,
         tail: tail.unwrap_or_default(),
         ceiling: None,
-        history_files: (0..plan.total_threads())
+        history_files: (0..processes.map_or(plan.threads, |_| plan.procs))
             .filter_map(|thread| Some(history_part_path(history_path?, thread)))
             .collect(),
         last_error: shared.last_error.lock().expect("not poisoned").take(),

@@ -170,16 +170,13 @@ impl OpenLoop {
     /// rates of this thread alone.
     pub fn new(
         generator: OpGenerator,
-        mut pacing_rng: Rng,
+        pacing_rng: Rng,
         mut rate_segments: Vec<RateSegment>,
         is_poisson: bool,
         start: u64,
     ) -> OpenLoop {
-        // Delay the first operation by a random fraction of the interval, so that the threads do not all send at once.
-        let next_start =
-            start as f64 + pacing_rng.next_f64() * rate_segments.first().map_or(0.0, |segment| segment.interval);
         rate_segments.reverse();
-        OpenLoop { generator, pacing_rng, rate_segments, is_poisson, next_start, tick: 1 }
+        OpenLoop { generator, pacing_rng, rate_segments, is_poisson, next_start: start as f64, tick: 1 }
     }
 
     /// Delays each operation until the next multiple of `nanos`, and includes the delay in its latency. A value of 0 disables the

@@ -1,183 +1,299 @@
-//! Generates load from several processes. The parent sends commands to each child's standard input. The child reports finished
-//! steps and per-second measurements on its standard output. All processes share one time origin, so their histograms, write gaps
-//! and histories can be merged.
+//! Generates load from several processes, on this machine or on others. The coordinator gives each worker the plan and a common
+//! time origin, and merges their histograms, write gaps and histories.
 
-use std::io::{self, BufRead, BufReader, Write};
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, Command, Stdio};
+pub mod child;
+
+use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
+use std::sync::Mutex;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex};
+use std::sync::mpsc::Sender;
 use std::thread::{self, Scope};
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
-use rustix::process::{Pid, Signal, kill_process};
+use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 
-use crate::clock::{Clock, SECOND};
-use crate::cluster::procfs;
+use crate::check::history::{HistoryEntry, HistoryWriter};
+use crate::clock::{Clock, MILLI, wall_time};
+use crate::hosts::inventory::LoadHosts;
+use crate::hosts::link::Link;
+use crate::hosts::{Host, in_parallel};
 use crate::load::error::RunError;
 use crate::load::record::GapTracker;
 use crate::load::recorder::SecondReport;
-use crate::load::shared::{SharedState, stop_flag};
-use crate::load::worker::{RunContext, SETUP_STEPS, spawn_workers};
+use crate::load::shared::stop_flag;
+use crate::load::worker::{RunContext, SETUP_STEPS, history_part_path};
 use crate::plan::Plan;
-use crate::wire::security::{Credentials, SecurityConfig};
+use crate::wire::security::Credentials;
 
-/// The first line that a child reads.
+/// The clocks are compared in this many round trips, and the shortest one counts.
+const CLOCK_PROBES: usize = 10;
+/// How long the coordinator waits for Kubernetes to start all pods.
+const POD_TIMEOUT: Duration = Duration::from_secs(300);
+
 #[derive(Serialize, Deserialize)]
 struct ChildConfig {
     plan: Plan,
-    credentials: Credentials,
+    /// `None` for a pod, which has its own copy. Its connection is not encrypted.
+    credentials: Option<Credentials>,
     server_names: Vec<(String, SocketAddr)>,
-    history_path: Option<PathBuf>,
-    /// The index of the child among all child processes.
+    records_history: bool,
+    /// The index of the worker among all workers.
     index: usize,
-    /// The reading of the machine's monotonic clock at which the parent's `Clock` was zero.
+    /// The reading of the worker's monotonic clock at which the coordinator's `Clock` was zero.
     epoch: u64,
 }
 
-/// The parent's commands after the initial `ChildConfig`, one per line.
 #[derive(Serialize, Deserialize)]
 enum ParentMessage {
+    ReadClock,
+    Configure(Box<ChildConfig>),
     Continue,
     Begin { warmup_start: u64 },
+    Interrupt,
+    SendHistory,
 }
 
-/// A message from a child to the parent, sent as one JSON line.
 #[derive(Serialize, Deserialize)]
 enum ChildMessage {
+    Clock {
+        monotonic: u64,
+        wall: u64,
+    },
     StepDone,
     Failed(RunError),
     SecondReport(SecondReport),
-    Ended { gaps: Vec<(u64, u64)>, error: Option<RunError>, last_error: Option<String>, notes: Vec<String> },
+    Ended {
+        gaps: Vec<(u64, u64)>,
+        last_error: Option<String>,
+        notes: Vec<String>,
+        cpu_us: u64,
+        longest_pause: u64,
+    },
+    /// A part of the history. The last part is empty.
+    History(Vec<HistoryEntry>),
 }
 
-struct ChildProcess {
-    child: Child,
-    input: ChildStdin,
-    output: BufReader<std::process::ChildStdout>,
+/// One worker's part in a run.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct WorkerReport {
+    pub host: String,
+    /// How far the host's wall clock is ahead of the coordinator's. No figure depends on it.
+    pub clock_offset_us: i64,
+    /// How far the worker's schedule may be off: half a round trip, plus the drift during the run.
+    pub clock_error_us: u64,
+    pub cpu_us: u64,
+    pub sends: u64,
+    pub late_sends: u64,
+    /// The longest time in the window for which the worker's process did not run.
+    pub longest_pause_ms: u64,
+    /// Why the worker did not finish.
+    pub failure: Option<String>,
+    #[serde(skip)]
+    gaps: Vec<(u64, u64)>,
 }
 
-/// The parent's handles to its child processes.
+/// The coordinator's end of the connection to a worker.
+struct Proxy {
+    index: usize,
+    link: Link,
+    credentials: Option<Credentials>,
+    /// See `ChildConfig::epoch`.
+    epoch: u64,
+    report: WorkerReport,
+}
+
 pub struct ProcessPool {
-    pids: Vec<Pid>,
-    children: Mutex<Vec<ChildProcess>>,
-    /// For each finished child, its long intervals without an acknowledged write.
-    gaps: Mutex<Vec<Vec<(u64, u64)>>>,
+    proxies: Mutex<Vec<Proxy>>,
+    reports: Mutex<Vec<WorkerReport>>,
+    pub longest_round_trip: u64,
+}
+
+type Connection = (String, Link, Option<Credentials>);
+
+fn start_worker(plan: &Plan, host: &Host) -> Result<Connection> {
+    let mut credentials = plan.credentials.clone();
+    for path in [&mut credentials.tls_ca, &mut credentials.tls_cert, &mut credentials.tls_key].into_iter().flatten() {
+        *path = host.upload(path)?.into();
+    }
+    // These may come from the environment, which ssh does not pass on.
+    credentials.user = plan.security.user.as_ref().map(|(name, password)| format!("{name}:{password}"));
+    credentials.token = plan.security.token.clone();
+    Ok((host.name.clone(), host.start_worker()?, Some(credentials)))
+}
+
+fn accept_pods(listener: &TcpListener, count: usize) -> Result<Vec<Connection>> {
+    let (mut pods, start) = (Vec::new(), Instant::now());
+    listener.set_nonblocking(true)?;
+    while pods.len() < count {
+        let can_wait = start.elapsed() < POD_TIMEOUT && !stop_flag().load(Ordering::Relaxed);
+        ensure!(can_wait, "only {} of {count} workers have connected; check the Job's other pods", pods.len());
+        let Ok((stream, address)) = listener.accept() else {
+            thread::sleep(Duration::from_millis(10));
+            continue;
+        };
+        match Link::over_tcp(stream)?.await_greeting() {
+            Ok(link) => pods.push((address.ip().to_string(), link, None)),
+            Err(error) => eprintln!("loadgen: ignoring {address}: {error:#}"),
+        }
+    }
+    Ok(pods)
 }
 
 impl ProcessPool {
-    pub fn spawn(plan: &Plan, history_path: Option<&Path>, clock: Clock) -> Result<ProcessPool> {
-        let program = std::env::current_exe().context("cannot find the loadgen executable")?;
-        let mut children = Vec::new();
-        for index in 0..plan.procs {
-            let mut child = Command::new(&program)
-                .arg("worker")
-                .stdin(Stdio::piped())
-                .stdout(Stdio::piped())
-                .spawn()
-                .with_context(|| format!("cannot start {}", program.display()))?;
-            let config = ChildConfig {
-                plan: plan.clone(),
-                credentials: plan.credentials.clone(),
-                server_names: plan.server_names.clone(),
-                history_path: history_path.map(Path::to_path_buf),
-                index,
-                epoch: clock.epoch(),
-            };
-            let mut input = child.stdin.take().expect("piped");
-            let output = BufReader::new(child.stdout.take().expect("piped"));
-            send_message(&mut input, &config).context("cannot send the plan to a worker process")?;
-            children.push(ChildProcess { child, input, output });
+    /// Returns `None` if this process generates the whole load.
+    pub fn spawn(plan: &Plan, clock: Clock) -> Result<Option<ProcessPool>> {
+        let start_on = |hosts: &[std::sync::Arc<Host>]| {
+            // One login at a time for each host, because sshd limits concurrent logins.
+            let start_all =
+                |host: &Host| Vec::from_iter((0..plan.procs / hosts.len()).map(|_| start_worker(plan, host)));
+            in_parallel(hosts, |host| start_all(host)).into_iter().flatten().collect::<Result<Vec<_>>>()
+        };
+        let connections = match &plan.load_hosts {
+            LoadHosts::Local if plan.procs == 1 => return Ok(None),
+            LoadHosts::Local => start_on(&[Host::local()])?,
+            LoadHosts::Ssh(hosts) => start_on(hosts)?,
+            LoadHosts::Pods(listener) => accept_pods(listener, plan.procs)?,
+        };
+        let mut proxies = Vec::new();
+        for (index, (host, link, credentials)) in connections.into_iter().enumerate() {
+            let report = WorkerReport { host, ..WorkerReport::default() };
+            let mut proxy = Proxy { index, link, credentials, epoch: 0, report };
+            proxy.epoch =
+                proxy.compare_clocks(clock).with_context(|| format!("the worker on {}", proxy.report.host))?;
+            proxies.push(proxy);
         }
-        let pids = children.iter().map(|process| Pid::from_child(&process.child)).collect();
-        Ok(ProcessPool { pids, children: Mutex::new(children), gaps: Mutex::new(Vec::new()) })
+        let longest_round_trip = proxies.iter().map(|proxy| 2_000 * proxy.report.clock_error_us).max().unwrap_or(0);
+        Ok(Some(ProcessPool { proxies: proxies.into(), reports: Mutex::default(), longest_round_trip }))
     }
 
-    /// Starts a proxy thread for each child. The proxy calls `SharedState::finish_step` on the child's behalf, and forwards the
-    /// child's reports.
-    pub fn spawn_proxies<'env>(
-        &'env self,
-        scope: &'env Scope<'env, '_>,
-        shared: &'env SharedState,
-        report_sender: &Sender<SecondReport>,
-    ) {
-        for process in self.children.lock().expect("not poisoned").drain(..) {
-            let report_sender = report_sender.clone();
-            scope.spawn(move || self.proxy_child(process, shared, report_sender));
-        }
-    }
-
-    fn proxy_child(&self, process: ChildProcess, shared: &SharedState, report_sender: Sender<SecondReport>) {
-        let ChildProcess { mut child, mut input, mut output } = process;
-        let child_died = || RunError::Local("a worker process died".into());
-        for _ in 0..SETUP_STEPS {
-            let step_result = match receive_message(&mut output) {
-                Some(ChildMessage::StepDone) => Ok(()),
-                Some(ChildMessage::Failed(error)) => Err(error),
-                _ => Err(child_died()),
-            };
-            let should_continue = shared.finish_step(step_result);
-            if !should_continue || send_message(&mut input, &ParentMessage::Continue).is_err() {
-                let _ = (child.kill(), child.wait());
-                return;
-            }
-        }
-        // Wait until the main thread has either set the start time or failed to start the watchers.
-        if !shared.finish_step(Ok(())) {
-            let _ = (child.kill(), child.wait());
-            return;
-        }
-        let _ = send_message(
-            &mut input,
-            &ParentMessage::Begin { warmup_start: shared.warmup_start.load(Ordering::SeqCst) },
-        );
-        loop {
-            match receive_message(&mut output) {
-                Some(ChildMessage::SecondReport(report)) => _ = report_sender.send(report),
-                Some(ChildMessage::Ended { gaps, error, last_error, notes }) => {
-                    self.gaps.lock().expect("not poisoned").push(gaps);
-                    if let Some(error) = error {
-                        shared.add_note(error.to_string());
-                    }
-                    if last_error.is_some() {
-                        *shared.last_error.lock().expect("not poisoned") = last_error;
-                    }
-                    notes.into_iter().for_each(|note| shared.add_note(note));
-                    break;
+    /// Starts a thread for each worker, which takes part in the steps of the run on its behalf.
+    pub fn spawn_proxies<'a>(&'a self, scope: &'a Scope<'a, '_>, run: RunContext<'a>, seconds: &Sender<SecondReport>) {
+        for mut proxy in self.proxies.lock().expect("not poisoned").drain(..) {
+            let seconds = seconds.clone();
+            scope.spawn(move || {
+                if proxy.set_up(run) {
+                    proxy.report.failure = proxy.follow(run, &seconds).err().map(|error| format!("{error:#}"));
+                    self.reports.lock().expect("not poisoned").push(proxy.report);
                 }
-                _ => {
-                    shared.add_note("a worker process died; its measurements are missing".into());
-                    break;
-                }
-            }
-        }
-        let _ = child.wait();
-    }
-
-    pub fn cpu_us(&self) -> u64 {
-        let pids = self.pids.iter().map(|pid| pid.as_raw_nonzero().get() as u32);
-        pids.filter_map(procfs::usage).map(|usage| usage.cpu_us).sum()
-    }
-
-    /// Makes all children stop early and report their measurements.
-    pub fn interrupt(&self) {
-        for &pid in &self.pids {
-            let _ = kill_process(pid, Signal::INT);
+            });
         }
     }
 
-    /// Returns the length and the start of the longest interval in which no child had a write acknowledged.
+    pub fn reports(&self) -> Vec<WorkerReport> {
+        let mut reports = self.reports.lock().expect("not poisoned").clone();
+        reports.sort_by(|a, b| a.host.cmp(&b.host));
+        reports
+    }
+
+    /// Returns the length and the start of the longest interval in which no worker had a write acknowledged.
     pub fn longest_gap(&self) -> (u64, u64) {
         let longest_gap = self.gaps().into_iter().max_by_key(|(from, to)| to - from);
         longest_gap.map_or((GapTracker::RECORDED_GAP_MIN, 0), |(from, to)| (to - from, from))
     }
 
     pub fn gaps(&self) -> Vec<(u64, u64)> {
-        let gaps_per_child = self.gaps.lock().expect("not poisoned");
-        gaps_per_child.iter().cloned().reduce(|common, gaps| intersect(&common, &gaps)).unwrap_or_default()
+        let gaps = self.reports().into_iter().filter(|report| report.failure.is_none()).map(|report| report.gaps);
+        gaps.reduce(|common, gaps| intersect(&common, &gaps)).unwrap_or_default()
+    }
+}
+
+impl Proxy {
+    /// Returns an estimate of `ChildConfig::epoch`.
+    fn compare_clocks(&mut self, clock: Clock) -> Result<u64> {
+        let mut probes = Vec::new();
+        for _ in 0..CLOCK_PROBES {
+            let (sent_at, own_wall) = (clock.now(), wall_time());
+            self.link.send(&ParentMessage::ReadClock);
+            let ChildMessage::Clock { monotonic, wall } = self.link.receive()? else {
+                bail!("it did not send its time")
+            };
+            let delay = (clock.now() - sent_at) / 2;
+            probes.push((delay, monotonic.saturating_sub(sent_at + delay), wall.wrapping_sub(own_wall + delay) as i64));
+        }
+        let (delay, epoch, wall_offset) = probes.into_iter().min().expect("there are probes");
+        self.report.clock_offset_us = wall_offset / 1_000;
+        self.report.clock_error_us = self.report.clock_error_us.max(delay.div_ceil(1_000));
+        Ok(epoch)
+    }
+
+    /// Returns false if this or another worker has failed.
+    fn set_up(&mut self, RunContext { plan, history_path, shared, .. }: RunContext<'_>) -> bool {
+        self.link.send(&ParentMessage::Configure(Box::new(ChildConfig {
+            plan: plan.clone(),
+            credentials: self.credentials.take(),
+            server_names: plan.server_names.clone(),
+            records_history: history_path.is_some(),
+            index: self.index,
+            epoch: self.epoch,
+        })));
+        for _ in 0..SETUP_STEPS {
+            let result = loop {
+                match self.link.receive_or_heartbeat() {
+                    _ if shared.stop_flag.load(Ordering::Relaxed) => break Err(RunError::Local("interrupted".into())),
+                    Ok(None) => {}
+                    Ok(Some(ChildMessage::Failed(error))) => break Err(error),
+                    result => break result.map(drop).map_err(RunError::local),
+                }
+            };
+            if !shared.finish_step(result.map_err(|error| error.on_host(&self.report.host))) {
+                return false;
+            }
+            self.link.send(&ParentMessage::Continue);
+        }
+        // Wait until the main thread has either set the start time or failed to start the watchers.
+        shared.finish_step(Ok(()))
+    }
+
+    fn follow(&mut self, run: RunContext<'_>, seconds: &Sender<SecondReport>) -> Result<()> {
+        let shared = run.shared;
+        self.link.send(&ParentMessage::Begin { warmup_start: shared.warmup_start.load(Ordering::SeqCst) });
+        loop {
+            match self.link.receive_or_heartbeat()? {
+                Some(ChildMessage::SecondReport(second)) => {
+                    self.report.sends += second.stats.sends;
+                    self.report.late_sends += second.stats.late_sends;
+                    _ = seconds.send(second);
+                }
+                Some(ChildMessage::Ended { gaps, last_error, notes, cpu_us, longest_pause }) => {
+                    (self.report.gaps, self.report.cpu_us, self.report.longest_pause_ms) =
+                        (gaps, cpu_us, longest_pause / MILLI);
+                    if last_error.is_some() {
+                        *shared.last_error.lock().expect("not poisoned") = last_error;
+                    }
+                    notes.into_iter().for_each(|note| shared.add_note(format!("on {}: {note}", self.report.host)));
+                    break;
+                }
+                _ => {}
+            }
+            if shared.stop_flag.load(Ordering::Relaxed) {
+                self.link.send(&ParentMessage::Interrupt);
+            }
+        }
+        let drift = self.compare_clocks(run.clock)?.abs_diff(self.epoch);
+        self.report.clock_error_us += drift.div_ceil(1_000);
+        run.history_path.map_or(Ok(()), |path| self.fetch_history(run.plan, &history_part_path(path, self.index)))
+    }
+
+    /// Widens each operation by the error of the clock, so that no check can mistake that error for a violation.
+    fn fetch_history(&mut self, plan: &Plan, path: &Path) -> Result<()> {
+        let context = || format!("cannot write {}", path.display());
+        let mut writer = HistoryWriter::create(path, plan.read_mode).with_context(context)?;
+        let error = 1_000 * self.report.clock_error_us;
+        self.link.send(&ParentMessage::SendHistory);
+        while let ChildMessage::History(entries) = self.link.receive()?
+            && !entries.is_empty()
+        {
+            for entry in entries {
+                writer.push(&HistoryEntry {
+                    start_ns: entry.start_ns.saturating_sub(error),
+                    end_ns: entry.end_ns + error,
+                    ..entry
+                });
+            }
+        }
+        writer.finish().with_context(context)
     }
 }
 
@@ -192,84 +308,6 @@ fn intersect(left: &[(u64, u64)], right: &[(u64, u64)]) -> Vec<(u64, u64)> {
         intersection.extend(overlaps.map(|&(begin, end)| (begin.max(from), end.min(to))));
     }
     intersection
-}
-
-fn send_message(writer: &mut impl Write, message: &impl Serialize) -> io::Result<()> {
-    let mut line = serde_json::to_vec(message)?;
-    line.push(b'\n');
-    writer.write_all(&line)?;
-    writer.flush()
-}
-
-fn receive_message<T: for<'a> Deserialize<'a>>(reader: &mut impl BufRead) -> Option<T> {
-    let mut line = String::new();
-    reader.read_line(&mut line).ok().filter(|length| *length > 0)?;
-    serde_json::from_str(&line).ok()
-}
-
-/// The entry point of a child process (`loadgen worker`).
-pub fn run_child() -> Result<()> {
-    let mut input = io::stdin().lock();
-    let mut config: ChildConfig =
-        receive_message(&mut input).context("this command is internal; use `loadgen run --procs`")?;
-    config.plan.security = SecurityConfig::load(&config.credentials, config.plan.target, &config.server_names)?;
-    run_workers(&config, &mut input);
-    Ok(())
-}
-
-fn run_workers(config: &ChildConfig, input: &mut impl BufRead) {
-    let plan = &config.plan;
-    let clock = Clock::from_epoch(config.epoch);
-    let shared = SharedState::new(plan.threads + 1, stop_flag());
-    let gap_tracker = Arc::new(GapTracker::recording_all_gaps());
-    let (report_sender, reports) = channel();
-    let context = RunContext {
-        plan,
-        history_path: config.history_path.as_deref(),
-        clock,
-        gap_tracker: &gap_tracker,
-        shared: &shared,
-    };
-    let first_thread = config.index * plan.threads;
-    thread::scope(|scope| {
-        spawn_workers(scope, context, first_thread..first_thread + plan.threads, &report_sender);
-        drop(report_sender);
-        let mut out = io::stdout();
-        let parent_died = || RunError::Local("the parent process has exited".into());
-        for _ in 0..SETUP_STEPS {
-            let should_continue = shared.finish_step_with(Ok(()), |all_ok| {
-                let error = shared.take_error();
-                let message = if all_ok {
-                    ChildMessage::StepDone
-                } else {
-                    ChildMessage::Failed(error.unwrap_or_else(parent_died))
-                };
-                send_message(&mut out, &message).map_err(|_| parent_died())?;
-                match receive_message(input) {
-                    Some(ParentMessage::Continue) if all_ok => Ok(()),
-                    _ => Err(parent_died()),
-                }
-            });
-            if !should_continue {
-                return;
-            }
-        }
-        let Some(ParentMessage::Begin { warmup_start }) = receive_message(input) else { std::process::exit(1) };
-        gap_tracker.on_write(warmup_start + plan.warmup * SECOND);
-        shared.warmup_start.store(warmup_start, Ordering::SeqCst);
-        shared.finish_step(Ok(()));
-        while let Ok(report) = reports.recv() {
-            let _ = send_message(&mut out, &ChildMessage::SecondReport(report));
-        }
-        gap_tracker.on_write((warmup_start + (plan.warmup + plan.secs) * SECOND).min(clock.now()));
-        let final_message = ChildMessage::Ended {
-            gaps: gap_tracker.recorded_gaps(),
-            error: shared.take_error(),
-            last_error: shared.last_error.lock().expect("not poisoned").take(),
-            notes: std::mem::take(&mut *shared.notes.lock().expect("not poisoned")),
-        };
-        let _ = send_message(&mut out, &final_message);
-    });
 }
 
 #[cfg(test)]

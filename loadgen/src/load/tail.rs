@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::{Clock, MILLI, unique_run_id};
 use crate::cluster::leader::get_json;
-use crate::cluster::procfs;
+use crate::hosts::procfs;
 use crate::load::record::Stats;
 use crate::load::shared::stop_flag;
 use crate::plan::Plan;

@@ -22,7 +22,7 @@ use crate::load::source::{ClosedLoop, NextOp, OpGenerator, OpList, OpenLoop, Sou
 use crate::plan::Plan;
 use crate::plan::keys::KeyPicker;
 use crate::types::Protocol;
-use crate::wire::{Driver, Op, OpKind, RequestSpec, Verdict, consul, dns, etcd, native, zk};
+use crate::wire::{Driver, Op, OpKind, RequestSpec, Verdict, consul, dns, etcd, native, rivals, zk};
 
 const CONNECT_TIMEOUT: u64 = 5 * SECOND;
 /// How long after the end of the measurement window an overdue operation may still be sent.
@@ -62,6 +62,8 @@ pub fn spawn_workers<'a>(
         Protocol::Etcd => run_worker::<etcd::EtcdDriver>,
         Protocol::Consul => run_worker::<consul::ConsulDriver>,
         Protocol::Dns => run_worker::<dns::DnsDriver>,
+        Protocol::Nats => run_worker::<rivals::NatsDriver>,
+        Protocol::Frames => run_worker::<rivals::FrameDriver>,
     };
     for thread in threads {
         let reports = reports.clone();
@@ -88,6 +90,12 @@ fn run_worker<D: Driver>(run: RunContext<'_>, thread: usize, reports: Sender<Sec
     {
         shared.set_error(error);
     }
+}
+
+/// Gives this thread real-time priority, if that is permitted. Otherwise late sends will mark the run as invalid.
+fn raise_priority() {
+    let thread_id = rustix::thread::gettid().as_raw_nonzero().to_string();
+    _ = std::process::Command::new("chrt").args(["--fifo", "--pid", "1", &thread_id]).output();
 }
 
 struct Worker<'a, D> {
@@ -212,10 +220,15 @@ impl<'a, D: Driver> Worker<'a, D> {
         self.engine.busy_poll = 1_000 * u64::from(plan.busy_poll_us);
         self.engine.recorder.slowest_writes = plan.explain.then(Default::default);
         self.engine.recorder.begin(warmup_start, (window_start, window_end));
+        if plan.realtime && plan.is_open_loop() {
+            raise_priority();
+        }
         self.clock.sleep_until(warmup_start);
         if plan.is_open_loop() {
-            let source =
-                OpenLoop::new(generator, pacing_rng, plan.rate_segments(warmup_start), plan.poisson, warmup_start);
+            // The threads take turns in one common schedule.
+            let segments = plan.rate_segments(warmup_start);
+            let start = warmup_start + (segments[0].interval * (shard as f64 + 0.5) / shard_count as f64) as u64;
+            let source = OpenLoop::new(generator, pacing_rng, segments, plan.poisson, start);
             let mut source = source.with_tick(1_000 * u64::from(plan.tick_us));
             self.run_source(&mut source, window_end + UNSENT_GRACE_PERIOD.min(plan.timeout_ns()), window_end)?;
         } else {

@@ -4,7 +4,10 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::cluster::systems::System;
+use crate::cluster::leader::Node;
+use crate::cluster::system::System;
+use crate::hosts::SshArgs;
+use crate::hosts::inventory::LoadHosts;
 use crate::plan::Phase;
 use crate::plan::keys::Distribution;
 use crate::plan::workload::Scale;
@@ -37,7 +40,7 @@ pub struct FaultArgs {
 
 impl TargetArgs {
     pub fn protocol(&self) -> Protocol {
-        self.system.map(System::protocol).or(self.target).expect("the command line has one of them")
+        self.system.as_ref().map(|system| system.protocol).or(self.target).expect("the command line has one of them")
     }
 }
 
@@ -47,8 +50,9 @@ pub struct TargetArgs {
     /// The protocol to speak
     #[arg(long, value_enum, required_unless_present = "system")]
     pub target: Option<Protocol>,
-    /// The system under test. It is started with fresh data, unless --cluster or --servers specifies a running cluster
-    #[arg(long, value_enum, conflicts_with = "target")]
+    /// Start this system with fresh data: quorate-native, quorate-zk, quorate-etcd, quorate-consul, zookeeper, etcd or consul.
+    /// NAME@PROGRAM selects its binary
+    #[arg(long, value_name = "NAME", value_parser = System::parse, conflicts_with_all = ["target", "cluster", "servers"])]
     pub system: Option<System>,
 
     /// A cluster.json with addresses and pids, as written by `quorate dev` and `scripts/peers`
@@ -63,6 +67,14 @@ pub struct TargetArgs {
 
     #[command(flatten)]
     pub credentials: Credentials,
+
+    /// The nodes that loadgen has started.
+    #[arg(skip)]
+    pub nodes: Vec<Node>,
+    #[arg(skip)]
+    pub load_hosts: LoadHosts,
+    #[arg(skip)]
+    pub ssh: SshArgs,
 }
 
 /// Flags that describe the load.
@@ -96,7 +108,7 @@ pub struct LoadArgs {
     /// Number of threads per process. The connections are divided among them
     #[arg(long, default_value_t = 1)]
     pub threads: usize,
-    /// Number of processes. The connections are divided among them
+    /// Number of processes on each load host. The connections are divided among them
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub procs: usize,
     /// Total operations per second of an open loop, or 0 for a closed loop
@@ -111,6 +123,9 @@ pub struct LoadArgs {
     /// Send only at multiples of this many microseconds, to save wake-ups (open loop only). Latencies include the delay
     #[arg(long, value_name = "US", default_value_t = 0)]
     pub tick_us: u16,
+    /// Run an open loop with real-time priority where that is permitted. Use this if the servers share the client's cores
+    #[arg(long)]
+    pub realtime: bool,
     /// Spin for this many microseconds before sleeping. Each thread needs an idle CPU
     #[arg(long, value_name = "US", default_value_t = 0)]
     pub busy_poll_us: u32,
@@ -162,4 +177,7 @@ pub struct LoadArgs {
     /// Seed of all random choices
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
+    /// Whether `--ladder` will choose the rates.
+    #[arg(skip)]
+    pub is_ladder: bool,
 }

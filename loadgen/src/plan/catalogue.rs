@@ -57,7 +57,7 @@ const ZK10_LOAD: LoadSpec = load(250, 100, 10_000, 1024).read_mode(LOCAL);
 const ETCD_ONE_CLIENT: LoadSpec = load(1, 1, 10_000, 256);
 const ETCD_MANY_CLIENTS: LoadSpec = load(100, 10, 100_000, 256);
 const YCSB_LOAD: LoadSpec = load(100, 1, 100_000, 1000).dist(Distribution::Zipfian);
-/// The load of `scripts/bench failover`: nine writers with one outstanding write each.
+/// The load of `suites/failover.toml`: nine writers with one outstanding write each.
 const FAILOVER_LOAD: LoadSpec = load(9, 1, 1000, 100).reads(0.0).ignores_scale();
 const CATCH_UP_LOAD: LoadSpec =
     load(9, 16, 1000, 1024).reads(0.0).rate(1000.0).ignores_scale().at_leader().fault_kind(FaultKind::FollowerOutage);

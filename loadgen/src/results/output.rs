@@ -7,10 +7,11 @@ use serde_json::{Map, Value, json};
 
 use crate::check::verify::Report;
 use crate::clock::MILLI;
-use crate::cluster::procfs::{MachineStats, Usage};
+use crate::hosts::procfs::{MachineStats, Usage};
 use crate::load::ceiling;
 use crate::load::measurement::Measurement;
 use crate::load::record::{OpStats, Stats, code_name};
+use crate::load::subprocess::WorkerReport;
 use crate::plan::{Phase, Plan};
 use crate::results;
 use crate::types::{Exit, FaultKind};
@@ -19,6 +20,7 @@ use crate::types::{Exit, FaultKind};
 const LATE_FRACTION_MAX: f64 = 0.001;
 /// The CPU utilization above which the client counts as the bottleneck of a run.
 const CLIENT_UTILIZATION_MAX: f64 = 0.95;
+const WORKER_PAUSE_MS_MAX: u64 = 250;
 
 /// The fraction of an open loop's request rate that the servers must complete for the rate to count as sustained.
 const SUSTAINED_RATE_FRACTION: f64 = 0.99;
@@ -51,7 +53,7 @@ pub fn find_problems(plan: &Plan, measurement: &Measurement) -> Problems {
     let late_fraction = late_send_fraction(measurement);
     if late_fraction > LATE_FRACTION_MAX {
         problems.invalid_reasons.push(format!(
-            "{:.2} % of the sends were more than 1 ms late; on a host shared with the servers run `chrt -f 1 loadgen ...`",
+            "{:.2} % of the sends were more than 1 ms late; on a host shared with the servers pass --realtime",
             late_fraction * 100.0
         ));
     }
@@ -65,6 +67,9 @@ pub fn find_problems(plan: &Plan, measurement: &Measurement) -> Problems {
             if plan.total_threads() == 1 { "its core".into() } else { format!("its {} cores", plan.total_threads()) }
         ));
     }
+    problems
+        .invalid_reasons
+        .extend(measurement.workers.iter().filter_map(|worker| worker_problem(plan, worker, measurement.secs)));
     if let Some(Err(reason)) = &measurement.fault {
         problems.partial_reasons.push(format!("the fault was not injected: {reason:#}"));
     }
@@ -79,6 +84,25 @@ pub fn find_problems(plan: &Plan, measurement: &Measurement) -> Problems {
     problems.partial_reasons.extend(measurement.notes.iter().cloned());
     problems.shortfalls = rate_shortfalls(plan, measurement);
     problems
+}
+
+fn worker_problem(plan: &Plan, worker: &WorkerReport, secs: f64) -> Option<String> {
+    let late_fraction = worker.late_sends as f64 / worker.sends.max(1) as f64;
+    let utilization = worker.cpu_us as f64 / (secs * 1e6 * plan.threads as f64);
+    let problem = match &worker.failure {
+        Some(reason) => format!("failed: {reason}"),
+        None if worker.longest_pause_ms > WORKER_PAUSE_MS_MAX => {
+            format!("stood still for {} ms", worker.longest_pause_ms)
+        }
+        None if late_fraction > LATE_FRACTION_MAX => {
+            format!("was late with {:.2} % of its sends", late_fraction * 100.0)
+        }
+        None if utilization > CLIENT_UTILIZATION_MAX && !plan.is_open_loop() => {
+            "had no CPU to spare; add --threads".into()
+        }
+        None => return None,
+    };
+    Some(format!("the worker on {} {problem}", worker.host))
 }
 
 /// Returns the lowest throughput that counts as sustaining `rate` for `secs` seconds. It allows for the operations of the last
@@ -176,11 +200,15 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
         let sent_bytes = total.bytes_out * measurement.servers.len() as u64;
         object.insert("write_amplification".into(), per_op(written_bytes, sent_bytes));
         object.insert("server_rss_mb".into(), round(usage_after.rss_kb as f64 / 1024.0));
+        object.insert(
+            "rss_mb_per_node".into(),
+            round(usage_after.rss_kb as f64 / 1024.0 / measurement.servers.len() as f64),
+        );
     }
     if let Some(watcher_stats) = &measurement.watcher_stats {
         object.insert("events_per_s".into(), round(watcher_stats.event_count as f64 / measurement.secs));
     }
-    add_machine_metrics(plan, &measurement.machine, measurement.secs, &mut object);
+    add_machine_metrics(&measurement.machine, measurement.secs, &mut object);
     if plan.explain {
         object.insert("tail".into(), json!(measurement.tail));
     }
@@ -211,6 +239,7 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
         total.error_codes.iter().map(|(&code, &count)| (code_name(plan.target, code), count.into())).collect();
     object.insert("error_codes".into(), error_counts.into());
     object.insert("servers".into(), measurement.servers.iter().map(server_json).collect());
+    object.insert("workers".into(), json!(measurement.workers));
     object.insert("series".into(), series_json(measurement));
     if let Some(report) = report {
         object.insert("check".into(), json!({ "passed": report.passed(), "report": report }));
@@ -269,12 +298,12 @@ pub fn server_json((pid, before, after): &(u32, Usage, Usage)) -> Value {
 }
 
 /// Adds the I/O rates of the servers' disk and the loopback interface to `metrics`. The rates include the I/O of other processes.
-pub fn add_machine_metrics(plan: &Plan, machine: &MachineStats, secs: f64, metrics: &mut Map<String, Value>) {
+pub fn add_machine_metrics(machine: &MachineStats, secs: f64, metrics: &mut Map<String, Value>) {
     let per_s = |count: u64| round(count as f64 / secs);
     metrics.insert("loopback_bytes_per_s".into(), per_s(machine.loopback_bytes));
-    let cores = std::thread::available_parallelism().map_or(1, usize::from) as f64;
+    let cores = machine.cores.max(1) as f64;
     metrics.insert("stolen_percent".into(), round(machine.stolen_us as f64 / (secs * cores * 1e4)));
-    if plan.disk.is_some() {
+    if machine.has_disk {
         metrics.insert("disk_writes_per_s".into(), per_s(machine.disk_writes));
         metrics.insert("disk_write_bytes_per_s".into(), per_s(machine.disk_write_bytes));
         metrics.insert("flushes_per_s".into(), per_s(machine.disk_flushes));
@@ -379,6 +408,9 @@ pub fn format_table(plan: &Plan, measurement: &Measurement, report: Option<&Repo
     {
         let items: Vec<String> = codes.iter().map(|(name, count)| format!("{name} {count}")).collect();
         let _ = writeln!(text, "errors: {}", items.join(", "));
+    }
+    for WorkerReport { host, clock_offset_us, clock_error_us, .. } in &measurement.workers {
+        let _ = writeln!(text, "worker on {host}: clock offset {clock_offset_us} us, known to {clock_error_us} us");
     }
     for cause in &measurement.tail {
         let _ = writeln!(text, "above the p99: {cause}");

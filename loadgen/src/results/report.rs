@@ -15,7 +15,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use clap::Args;
 use clap::builder::ArgPredicate;
-pub use folder::{NOISE_ROUNDS, VERDICTS_FILE};
+pub use folder::{Claim, Summary, VERDICTS_FILE, read_json};
+pub use tables::verdicts_table;
 
 use crate::types::{Exit, Failure, OrExit};
 
@@ -81,6 +82,29 @@ impl ReportFiles {
 
 fn generate(dir: &Path) -> Result<ReportFiles> {
     let folder = folder::ResultsFolder::read(dir)?;
-    let files = vec![(dir.join("README.md"), tables::readme(&folder))];
-    Ok(ReportFiles::from_texts(files, folder.read_errors))
+    Ok(ReportFiles::from_texts(folder_files(&folder), folder.read_errors))
+}
+
+/// The README of a folder, and the charts of its ladders.
+fn folder_files(folder: &folder::ResultsFolder) -> Vec<(PathBuf, String)> {
+    let (mut readme, mut files) = (tables::readme(folder), Vec::new());
+    for (number, (title, svg)) in (1..).zip(site::ladder_charts(folder)) {
+        readme += &format!("\n![{title}](ladder-{number}.svg)\n");
+        files.push((folder.path.join(format!("ladder-{number}.svg")), svg));
+    }
+    files.push((folder.path.join("README.md"), readme));
+    files
+}
+
+/// Writes the report of a folder. Returns the table of its targets, and the exit code that its runs and targets deserve.
+pub fn write_folder(dir: &Path) -> Result<(String, Exit)> {
+    let folder = folder::ResultsFolder::read(dir)?;
+    for (path, text) in folder_files(&folder) {
+        fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    let has_run_with =
+        |exit: &Exit| folder.cells.iter().flat_map(|cell| &cell.runs).any(|run| run.result["exit"] == *exit as u8);
+    let exit = [Exit::CheckFailed, Exit::Partial, Exit::Invalid].into_iter().find(has_run_with);
+    let targets = if folder.series.claims.is_empty() { String::new() } else { tables::claims_table(&folder) + "\n" };
+    Ok((targets, exit.unwrap_or(if tables::misses_target(&folder) { Exit::Regression } else { Exit::Success })))
 }

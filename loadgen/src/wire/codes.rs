@@ -77,6 +77,7 @@ pub fn describe(protocol: Protocol, code: i32) -> Option<String> {
         Protocol::Zk => look_up(&ZK_CODES),
         Protocol::Etcd => GRPC_CODES.get(usize::try_from(code - 1).ok()?).map(|description| (*description).into()),
         Protocol::Consul => look_up(&HTTP_CODES),
+        Protocol::Nats | Protocol::Frames => Some("not acknowledged".into()),
         Protocol::Dns => look_up(&DNS_CODES),
         Protocol::Native => ErrorCode::from_code(u16::try_from(code).ok()?).map(|error_code| error_code.to_string()),
     }

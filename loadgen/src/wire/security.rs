@@ -91,7 +91,7 @@ impl TlsConfig {
         config.alpn_protocols = match target {
             Protocol::Etcd => vec![b"h2".to_vec()],
             Protocol::Consul => vec![b"http/1.1".to_vec()],
-            Protocol::Zk | Protocol::Native | Protocol::Dns => Vec::new(),
+            _ => Vec::new(),
         };
         let parse_name = |text: &str| {
             ServerName::try_from(text.to_string()).with_context(|| format!("{text} is not a valid TLS server name"))

@@ -4,9 +4,11 @@
 mod abuse;
 mod coordinated_omission;
 mod errors;
+mod hosts;
 mod published;
 mod run_modes;
 mod site;
+mod suites;
 mod tls;
 mod workloads;
 
@@ -27,6 +29,10 @@ pub fn run_command(target: &str, server: &str, flags: &str) -> Command {
 
 pub fn run(target: &str, server: &str, flags: &str) -> Output {
     run_command(target, server, flags).output().expect("loadgen runs")
+}
+
+pub fn loadgen_in(dir: &std::path::Path, args: &str) -> Output {
+    Command::new(LOADGEN).current_dir(dir).args(args.split_whitespace()).output().expect("loadgen runs")
 }
 
 pub fn stderr_of(output: &Output) -> String {

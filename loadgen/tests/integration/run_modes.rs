@@ -115,55 +115,42 @@ fn compare_results_can_be_reported() {
     let stdout = String::from_utf8_lossy(&output.stdout);
     // Exit code 5 is acceptable, because the client may be the bottleneck against null servers.
     assert!(matches!(output.status.code(), Some(0 | 5)), "{output:?}");
-    assert!(stdout.contains("1 pairs: their interval"), "{stdout}");
-    for run in ["zk/1", "consul/1", "zk/noise-1", "zk/noise-2"] {
+    assert!(stdout.contains("cannot tell"), "{stdout}");
+    for run in ["zk/1", "consul/1"] {
         assert!(dir.join("runs/load").join(run).join("result.json").exists(), "{run}");
     }
     let report = Command::new(LOADGEN).arg("report").arg(&dir).output().expect("loadgen runs");
     assert!(report.status.success(), "{report:?}");
     let readme = std::fs::read_to_string(dir.join("README.md")).expect("made");
-    assert!(readme.contains("## A over B") && readme.contains("| ops_per_s |"), "{readme}");
-    assert!(readme.contains("| zk A/A |") && readme.contains("| 1 x 1 |"), "{readme}");
+    assert!(readme.contains("## A over B") && readme.contains("| ops_per_s "), "{readme}");
+    assert!(readme.contains("| 1 x 1 |"), "{readme}");
     assert_eq!(compare().status.code(), Some(2), "results are never edited");
 }
 
-/// A stand-in for `scripts/peers`. It prints the program's path as its version. Instead of starting a cluster, it copies a
-/// `cluster.json` that points to a null server.
-const FAKE_PEERS_SCRIPT: &str = r#"#!/bin/sh
-case $1 in
-  versions) echo "{\"version\": \"$4\"}" ;;
-  start) echo "$7 $8" >>started; cp cluster.json "$4" ;;
-esac
-"#;
-
+/// Each program stands in for etcd: it prints a version, and serves with a null server.
 #[test]
 fn two_versions_are_started_from_their_own_programs() {
-    let (null_server, scratch_dir) = (NullServer::start("etcd"), tempfile::tempdir().expect("scratch"));
+    let scratch_dir = tempfile::tempdir().expect("scratch");
     let file = |name: &str| scratch_dir.path().join(name);
-    let cluster = serde_json::json!({ "nodes": [{ "id": 1, "etcd": (null_server.address) }] }).to_string();
-    for (name, text) in [("script", FAKE_PEERS_SCRIPT), ("cluster.json", &cluster), ("old", ""), ("new", "")] {
-        std::fs::write(file(name), text).expect("written");
+    for name in ["old", "new"] {
+        let serve = format!("exec {LOADGEN} null --protocol etcd --listen $ADDRESS:$PORT");
+        std::fs::write(file("script"), format!("#!/bin/sh\n[ $1 = --version ] || {serve}\necho etcd Version: {name}"))
+            .unwrap();
+        // Let `install` create the executable. A file that this process has written may still be open for writing in a child
+        // that another test forked, and Linux refuses to execute such a file.
+        assert!(Command::new("install").arg(file("script")).arg(file(name)).status().unwrap().success());
     }
-    // Let `install` create the executable. A file that this process has written may still be open for writing in a child that
-    // another test forked, and Linux refuses to execute such a file.
-    let install_status = Command::new("install").arg(file("script")).arg(file("peers")).status();
-    assert!(install_status.expect("install runs").success());
-    let compare = |b: &str| {
-        Command::new(LOADGEN)
-            .current_dir(scratch_dir.path())
-            .args(["compare", "--a", "etcd@old", "--b", b, "--peers", "./peers", "--results", "out"])
-            .args(["--workload", "etcd-txn-put", "--clients", "2", "--pairs", "1", "--no-noise"])
-            .args(["--secs", "1", "--warmup", "0"])
-            .output()
-            .expect("loadgen runs")
+    let compare = |a: &str| {
+        let flags = "--b etcd@old --nodes 1 --pairs 1 --secs 1 --warmup 0 --workload etcd-txn-put --clients 2 --first-port 25700";
+        crate::loadgen_in(
+            scratch_dir.path(),
+            &format!("compare --a {a} {flags} --results out --max-regression 5 --summary summary.md"),
+        )
     };
-    let output = compare("etcd@absent");
-    assert!(stderr_of(&output).contains("\"absent\" does not exist"), "{output:?}");
-    let output = compare("etcd@new");
-    assert!(output.status.success(), "{output:?}");
+    assert_output(&compare("etcd@absent"), 2, &["\"absent\" does not exist"]);
+    assert_output(&compare("etcd@new"), 7, &["cannot tell"]);
     let read = |name: &str| std::fs::read_to_string(file(name)).expect("written");
-    assert_eq!(read("started"), "--etcd-bin old\n--etcd-bin new\n");
-    let versions: serde_json::Value = serde_json::from_str(&read("out/versions.json")).expect("JSON");
-    assert_eq!([&versions["etcd-a"]["version"], &versions["etcd-b"]["version"]], ["old", "new"]);
+    testkit::assert_contains(&read("summary.md"), &["ops_per_s, with a limit of 5 %: **cannot tell**"]);
+    testkit::assert_contains(&read("out/README.md"), &["etcd-a new, etcd-b old"]);
     assert!(file("out/runs/etcd-txn-put/etcd-b/1/lat-job.hgrm").exists());
 }

@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use crate::cluster::leader::{Node, exchange, get_json, http_get};
-use crate::cluster::procfs;
+use crate::hosts::Process;
 use crate::plan::Plan;
 use crate::types::Protocol;
 use crate::wire::security::SecurityConfig;
@@ -21,6 +21,7 @@ pub struct MemoryUsage {
 pub struct ServerMonitor {
     target: Protocol,
     nodes: Vec<Node>,
+    processes: Vec<Process>,
     security: SecurityConfig,
     memory: Vec<MemoryUsage>,
     term_before_attack: Option<u64>,
@@ -35,10 +36,12 @@ pub struct Report {
 
 impl ServerMonitor {
     pub fn new(plan: &Plan) -> ServerMonitor {
-        let memory = plan.pids.iter().map(|&pid| MemoryUsage { pid, ..MemoryUsage::default() }).collect();
+        let memory =
+            plan.processes.iter().map(|process| MemoryUsage { pid: process.pid(), ..MemoryUsage::default() }).collect();
         ServerMonitor {
             target: plan.target,
             nodes: plan.all_nodes(),
+            processes: plan.processes.clone(),
             security: plan.security.clone(),
             memory,
             term_before_attack: None,
@@ -47,9 +50,9 @@ impl ServerMonitor {
 
     /// Samples each server's memory. The caller does so once per second, and sets `is_baseline` until the attack begins.
     pub fn sample_memory(&mut self, is_baseline: bool) {
-        for memory in &mut self.memory {
+        for (memory, process) in self.memory.iter_mut().zip(&self.processes) {
             // Keep the last sample of a server that has died.
-            let Some(usage) = procfs::usage(memory.pid) else { continue };
+            let Some(usage) = process.usage() else { continue };
             memory.after_mb = usage.rss_kb / 1024;
             if is_baseline {
                 memory.before_mb = memory.after_mb;
@@ -85,7 +88,7 @@ fn fetch_term(target: Protocol, node: &Node, security: &SecurityConfig) -> Optio
         Protocol::Consul => {
             get_json(node.address, "/v1/agent/self", security)?["Stats"]["raft"]["term"].as_str()?.parse().ok()
         }
-        Protocol::Native | Protocol::Dns => None,
+        _ => None,
     }
 }
 

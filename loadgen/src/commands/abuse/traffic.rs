@@ -50,7 +50,7 @@ impl AttackTraffic {
             }
             Protocol::Native => ((0..2000).map(workload_key).collect(), (0..2000).map(long_key).collect()),
             Protocol::Etcd => ((0..128).map(workload_key).collect(), (0..128).map(long_key).collect()),
-            Protocol::Consul | Protocol::Dns => ((0..64).map(workload_key).collect(), (0..64).map(long_key).collect()),
+            _ => ((0..64).map(workload_key).collect(), (0..64).map(long_key).collect()),
         };
         let key = format!("{parent}/attacker");
         let parent = if parent.is_empty() { "/" } else { parent }.to_string();

@@ -38,7 +38,8 @@ pub struct Workload {
 }
 
 /// A performance target for one metric, or for its ratio between two systems.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, serde::Serialize)]
+#[serde(deny_unknown_fields)]
 pub struct Claim {
     #[serde(rename = "what")]
     pub description: String,
@@ -101,7 +102,7 @@ impl ResultsFolder {
     pub fn read(path: &Path) -> Result<ResultsFolder> {
         if path.join("result.json").exists() && !path.join("series.json").exists() {
             bail!(
-                "{} contains a single run; a report needs a folder with series.json, from `loadgen compare --results` or scripts/bench",
+                "{} contains a single run; a report needs a folder with series.json, from `loadgen compare --results` or `loadgen suite`",
                 path.display()
             );
         }

@@ -38,7 +38,7 @@ pub fn generate(dir: &Path) -> Result<ReportFiles> {
         files.extend(replace_figures(&text, &headlines.table(&folders)?).map(|text| (readme, text)));
     }
     for folder in &folders {
-        files.push((folder.path.join("README.md"), tables::readme(folder)));
+        files.extend(super::folder_files(folder));
     }
     let read_errors = folders.into_iter().flat_map(|folder| folder.read_errors).collect();
     Ok(ReportFiles::from_texts(files, read_errors))

@@ -67,7 +67,7 @@ pub fn readme_charts(folders: &[ResultsFolder]) -> Vec<(String, String, String)>
         let (_, figure) = featured_figure(&sections, topic)?;
         Some((format!("{}.svg", topic.slug()), figure.title.clone(), figure.standalone_svg()))
     };
-    [Topic::Latency, Topic::Failover].into_iter().filter_map(chart).collect()
+    [Topic::Load, Topic::Latency, Topic::Failover].into_iter().filter_map(chart).collect()
 }
 
 /// Generates the site for `dir`, which is either one results folder or the parent of several.
@@ -121,4 +121,13 @@ fn copy_raw_files(
         output.files.push((out.join(html::raw_path(section, file)), bytes));
     }
     Ok(())
+}
+
+/// Returns the title and the SVG text of each chart of latency over throughput.
+pub fn ladder_charts(folder: &ResultsFolder) -> Vec<(String, String)> {
+    let figures = runs::figures(folder, &folder.path.file_name().unwrap_or_default().to_string_lossy()).into_iter();
+    figures
+        .filter(|figure| figure.topic == Topic::Load)
+        .map(|figure| (figure.title.clone(), figure.standalone_svg()))
+        .collect()
 }

@@ -10,7 +10,9 @@ use crate::plan::workload;
 
 /// The table columns, as (field in `result.json`, heading, divisor that converts the value to the heading's unit). A column is
 /// shown only if some run has that field.
-const COLUMNS: [(&str, &str, f64); 34] = [
+const COLUMNS: [(&str, &str, f64); 36] = [
+    ("closed_ops_per_s", "highest ops/s", 1.0),
+    ("within_per_s", "ops/s within the objective", 1.0),
     ("ops_per_s", "ops/s", 1.0),
     ("p50_us", "p50 us", 1.0),
     ("p99_us", "p99 us", 1.0),
@@ -58,7 +60,7 @@ pub fn readme(folder: &ResultsFolder) -> String {
     let _ = writeln!(
         text,
         "Made by `{}`{}{}; every figure is the median of its rounds with the least and the greatest beside it, from \
-         the raw files in `runs.tar.gz`. `loadgen report` regenerates this page.\n",
+         the raw files in `runs` or `runs.tar.gz`. `loadgen report` regenerates this page.\n",
         series.command,
         if series.date.is_empty() { "" } else { " on " },
         series.date,
@@ -119,7 +121,7 @@ fn cells_with_runs<'a>(folder: &'a ResultsFolder, workload: &str) -> impl Iterat
 const LEGEND: &str = "Closed loops measure capacity: their latencies are service times. Open loops count from the \
 intended start. Marks: `c` the client was the limit (more than half of what it does against a null server), `!` an \
 invalid run is among them (late sends, or the client used its whole core), `p` a partial one, `x` one whose history \
-failed its check. A/A: two runs of one system, one right behind the other, and their ratio. CPU is that of all three servers. Flushes, disk and loopback are the whole machine's.\n";
+failed its check. A/A: two runs of one system, one right behind the other, and their ratio. CPU is that of all servers. Flushes, disk and loopback are those of their whole machines.\n";
 
 const STEAL_NOTE: &str = "CPU stolen: the share of this machine's CPU time that its host withheld while programs had work to do. Nothing \
 runs in such a moment, neither servers nor client, so in a row with more than a few percent the tails are the host's.\n";
@@ -172,15 +174,22 @@ fn format_table(cells: &[&Cell]) -> String {
 }
 
 /// Formats the verdicts of `loadgen compare` as a Markdown table.
-fn verdicts_table(comparison: &Value) -> String {
-    let mut text = "| figure | A median | B median | A/B | 95 % interval | A/A | verdict |\n\
-        |---|---:|---:|---:|---:|---:|---|\n"
-        .to_string();
+pub fn verdicts_table(comparison: &Value) -> String {
+    let format_row = |[metric, a, b, ratio, interval, verdict]: [&str; 6]| {
+        format!("| {metric:<20} | {a:>10} | {b:>10} | {ratio:>6} | {interval:>16} | {verdict:<13} |\n")
+    };
+    let mut text = format_row(["figure", "A median", "B median", "A/B", "99 % interval", "verdict"]);
+    text += &format_row(["---", "--:", "--:", "--:", "--:", "---"]);
     for row in comparison["figures"].as_array().into_iter().flatten() {
-        let [a, b, ratio, low, high, noise] = ["a", "b", "ratio", "low", "high", "noise"]
-            .map(|field| row[field].as_f64().map_or("-".into(), format_number));
+        let [a, b, ratio, low, high] =
+            ["a", "b", "ratio", "low", "high"].map(|field| row[field].as_f64().map(format_number));
+        let interval = low.zip(high).map(|(low, high)| format!("{low} to {high}"));
+        let [a, b, ratio, interval] = [&a, &b, &ratio, &interval].map(|cell| cell.as_deref().unwrap_or("-"));
         let [metric, verdict] = ["figure", "verdict"].map(|field| row[field].as_str().unwrap_or_default());
-        let _ = writeln!(text, "| {metric} | {a} | {b} | {ratio} | {low} to {high} | {noise} | {verdict} |");
+        text += &format_row([metric, a, b, ratio, interval, verdict]);
+    }
+    for note in comparison["notes"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        let _ = writeln!(text, "\n{note}");
     }
     if let Some(error) = comparison["partial"].as_str() {
         let _ = writeln!(text, "\nPartial: {error}.");
@@ -234,6 +243,15 @@ fn evaluate_claim(folder: &ResultsFolder, claim: &Claim) -> ClaimOutcome {
     let mut seen_flags = HashSet::new();
     flags.retain(|flag| seen_flags.insert(flag));
     ClaimOutcome { ratio, is_met, flags }
+}
+
+/// Whether a target is missed, or names a figure that its runs do not have.
+pub fn misses_target(folder: &ResultsFolder) -> bool {
+    folder.series.claims.iter().any(|claim| {
+        let lacks_figure = |cell: &Cell| !cell.runs.is_empty() && cell.metric_values(&claim.metric).is_empty();
+        evaluate_claim(folder, claim).is_met == Some(false)
+            || folder.cell(&claim.workload, &claim.system).is_some_and(lacks_figure)
+    })
 }
 
 /// Formats a table of the performance targets whose workloads were measured in this folder.
@@ -297,6 +315,9 @@ pub fn format_number(value: f64) -> String {
 
 fn describe_machine(env: &Value) -> String {
     let hardware = describe_hardware(env);
+    if let Some(count @ 2..) = env["machines"].as_u64() {
+        return format!("{count} machines. The first server has {hardware}.");
+    }
     format!("One machine for servers and clients: {hardware}. Absolute figures are not those of a cluster.")
 }
 

@@ -42,6 +42,7 @@ const FLAGS: [(char, &str); 7] = [
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Topic {
+    Load,
     Latency,
     Connections,
     State,
@@ -49,11 +50,12 @@ pub enum Topic {
 }
 
 impl Topic {
-    pub const ALL: [Topic; 4] = [Topic::Latency, Topic::Connections, Topic::State, Topic::Failover];
+    pub const ALL: [Topic; 5] = [Topic::Load, Topic::Latency, Topic::Connections, Topic::State, Topic::Failover];
 
     /// The file name of the topic's page, without the extension.
     pub fn slug(self) -> &'static str {
         match self {
+            Topic::Load => "load",
             Topic::Latency => "latency",
             Topic::Connections => "connections",
             Topic::State => "state",

@@ -14,6 +14,11 @@ const INTRO: &str = "Each chart names the commit and the machine of its data, an
 /// Returns a topic's menu label, heading and description.
 fn topic_texts(topic: Topic) -> (&'static str, &'static str, &'static str) {
     match topic {
+        Topic::Load => (
+            "Load",
+            "Latency over throughput",
+            "Each dot is an open loop at one rate. Lower and further to the right is better. Both axes are logarithmic.",
+        ),
         Topic::Latency => (
             "Latency",
             "Latency spectra",

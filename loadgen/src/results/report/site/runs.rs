@@ -24,6 +24,7 @@ pub fn figures(folder: &ResultsFolder, name: &str) -> Vec<Figure> {
             ["write", "read", "job"].into_iter().filter_map(|op_name| chart_builder.latency_chart(row, op_name)),
         );
         figures.extend(chart_builder.failover_chart(row));
+        figures.extend(chart_builder.ladder_chart(row));
     }
     figures.extend(sweeps(&rows).iter().filter_map(|sweep| chart_builder.throughput_chart(sweep)));
     figures
@@ -165,6 +166,45 @@ impl ChartBuilder<'_> {
                 self.provenance.clone(),
             ],
             columns: vec!["system", "p50, ms", "p99", "p99.9"],
+            rows,
+        })
+    }
+
+    /// Plots the steps of `--ladder`. For each system, the round with the median result is drawn in full.
+    fn ladder_chart(&self, row: &WorkloadRuns) -> Option<Figure> {
+        let objective = row.first_run.result["objective"]["text"].as_str()?;
+        let (mut lines, mut rows, mut flags) = (Vec::new(), Vec::new(), String::new());
+        let best_rate = |run: &Run| run.metric("within_per_s").unwrap_or(0.0);
+        let point =
+            |step: &Value| Some((step["result"]["ops_per_s"].as_f64()?, step["result"]["p99_us"].as_f64()? / 1e3));
+        for cell in &row.cells {
+            let ((colour, line_style), mut runs) = (self.style(&cell.system), Vec::from_iter(cell.rounds()));
+            runs.sort_by(|a, b| best_rate(a).total_cmp(&best_rate(b)));
+            for (rank, run) in runs.iter().enumerate() {
+                let points = run.result["steps"].as_array()?.iter().filter_map(point).collect();
+                let line_style = if rank == runs.len() / 2 { line_style } else { LineStyle::Faint };
+                lines.push(Line {
+                    name: self.system_label(&cell.system, &tables::cell_flags(cell)),
+                    colour,
+                    points,
+                    line_style,
+                });
+            }
+            flags += &tables::cell_flags(cell);
+            let cells = vec![cell.system.clone(), format_number(best_rate(runs[runs.len() / 2]))];
+            rows.push(Row { cells, files: result_files(cell) });
+        }
+        Some(Figure {
+            topic: Topic::Load,
+            title: format!("Latency over throughput: {}", row.workload.description),
+            is_representative: true,
+            drawing: figure::draw_curves("operations a second", Vec::new(), ("p99 in ms", Scale::Log), lines)?,
+            notes: vec![
+                format!("A curve ends where it misses {objective}. Thin lines are other rounds."),
+                figure::flag_legend(&flags),
+                self.provenance.clone(),
+            ],
+            columns: vec!["system", "ops/s within the objective"],
             rows,
         })
     }

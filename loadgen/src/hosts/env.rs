@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::{Map, Value, json};
 
-use crate::cluster::procfs::{self, read};
+use crate::hosts::procfs::{self, read};
 
 /// The kernel boot options that affect results. Other options are omitted because they could identify the host.
 const BOOT_OPTIONS: [&str; 10] = [

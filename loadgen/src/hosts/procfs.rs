@@ -4,12 +4,12 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// `USER_HZ`, the unit of CPU times in `/proc`.
 const TICKS_PER_SECOND: u64 = 100;
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
     pub cpu_us: u64,
     pub rss_kb: u64,
@@ -80,7 +80,7 @@ fn parse_field(text: &str, label: &str) -> u64 {
 }
 
 /// Machine-wide counters since boot: the I/O of one disk and of the loopback interface, and stolen CPU time.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineStats {
     pub disk_writes: u64,
     pub disk_write_bytes: u64,
@@ -89,6 +89,9 @@ pub struct MachineStats {
     pub loopback_bytes: u64,
     /// CPU time that the hypervisor gave to other guests, summed over all cores.
     pub stolen_us: u64,
+    pub cores: usize,
+    /// Whether the disk's counters are known.
+    pub has_disk: bool,
 }
 
 impl MachineStats {
@@ -96,22 +99,36 @@ impl MachineStats {
     pub fn now(disk: Option<&str>) -> MachineStats {
         let disk_stat = disk.map(|disk| read(format!("/sys/dev/block/{disk}/stat"))).unwrap_or_default();
         let field = |index| disk_stat.split_whitespace().nth(index).and_then(|word| word.parse().ok()).unwrap_or(0u64);
+        let stat = read("/proc/stat");
         MachineStats {
             disk_writes: field(4),
             disk_write_bytes: field(6) * 512,
             disk_flushes: field(15),
             loopback_bytes: parse_field(&read("/proc/net/dev").replace("lo:", "\nlo: "), "lo:"),
-            stolen_us: stolen_us(&read("/proc/stat")),
+            stolen_us: stolen_us(&stat),
+            cores: stat.matches("\ncpu").count(),
+            has_disk: disk.is_some(),
         }
     }
 
     pub fn since(&self, before: &MachineStats) -> MachineStats {
+        self.combine(before, u64::saturating_sub)
+    }
+
+    /// Adds the counters of another machine.
+    pub fn plus(self, other: MachineStats) -> MachineStats {
+        let (cores, has_disk) = (self.cores + other.cores, self.has_disk || other.has_disk);
+        MachineStats { cores, has_disk, ..self.combine(&other, u64::saturating_add) }
+    }
+
+    fn combine(&self, other: &MachineStats, operation: fn(u64, u64) -> u64) -> MachineStats {
         MachineStats {
-            disk_writes: self.disk_writes.saturating_sub(before.disk_writes),
-            disk_write_bytes: self.disk_write_bytes.saturating_sub(before.disk_write_bytes),
-            disk_flushes: self.disk_flushes.saturating_sub(before.disk_flushes),
-            loopback_bytes: self.loopback_bytes.saturating_sub(before.loopback_bytes),
-            stolen_us: self.stolen_us.saturating_sub(before.stolen_us),
+            disk_writes: operation(self.disk_writes, other.disk_writes),
+            disk_write_bytes: operation(self.disk_write_bytes, other.disk_write_bytes),
+            disk_flushes: operation(self.disk_flushes, other.disk_flushes),
+            loopback_bytes: operation(self.loopback_bytes, other.loopback_bytes),
+            stolen_us: operation(self.stolen_us, other.stolen_us),
+            ..*self
         }
     }
 }

@@ -1,0 +1,75 @@
+//! Starts a cluster for a command, and waits until it serves.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+
+use super::args::LoadLine;
+use crate::cluster::deployment::Deployment;
+use crate::cluster::leader::is_leader;
+use crate::cluster::system::System;
+use crate::hosts::inventory::Inventory;
+use crate::hosts::link::last_lines;
+use crate::load::observer::NoopObserver;
+use crate::load::shared::stop_flag;
+use crate::load::{probe, run};
+use crate::plan::Plan;
+use crate::plan::args::TargetArgs;
+use crate::types::{Exit, Failure, OrExit, Protocol};
+use crate::wire::OpKind;
+
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub fn check_interrupt() -> Result<(), Failure> {
+    if stop_flag().load(Ordering::Relaxed) { Err(anyhow!("interrupted")).or_exit(Exit::Partial) } else { Ok(()) }
+}
+
+/// Makes `target` refer to the inventory's load hosts, and to the cluster if there is one.
+pub fn attach(target: &TargetArgs, inventory: &Inventory, cluster: Option<&Deployment>) -> Result<TargetArgs> {
+    let mut target = TargetArgs { load_hosts: inventory.load.clone(), ssh: inventory.ssh.clone(), ..target.clone() };
+    if let Some(cluster) = cluster {
+        target.nodes = cluster.nodes(*target.target.get_or_insert(cluster.system.protocol))?;
+        cluster.add_certificates(&mut target.credentials);
+    }
+    Ok(target)
+}
+
+/// Starts a system with empty data, and warms it up.
+pub fn start(system: &System, inventory: &Inventory) -> Result<Deployment, Failure> {
+    check_interrupt()?;
+    let cluster = Deployment::start(system, inventory).or_exit(Exit::CannotConnect)?;
+    let result = prepare(&cluster, inventory);
+    check_interrupt()?;
+    // A node that could not bind its port has exited, although another program may answer there.
+    cluster.check_running().and(result).map(|()| cluster).or_exit(Exit::CannotConnect)
+}
+
+fn prepare(cluster: &Deployment, inventory: &Inventory) -> Result<()> {
+    let System { name, protocol, flags, warmup_secs, .. } = &cluster.system;
+    let (depth, reads) =
+        (if *protocol == Protocol::Consul { 1 } else { 32 }, if protocol.has_reads() { 50 } else { 0 });
+    let flags = format!("--prefix warm/k --keys 1000 --depth {depth} --reads {reads} {flags} --warmup 0");
+    let (target, args) = LoadLine::parse_for(*protocol, &flags)?;
+    let plan = Plan::from_args(&attach(&target, inventory, Some(cluster))?, &args.load)?;
+    let (write, start) = (if *protocol == Protocol::Zk { OpKind::CreateRoot } else { OpKind::Create }, Instant::now());
+    let is_ready = || match cluster.system.is_leader {
+        Some(_) => plan.nodes.iter().any(|node| is_leader(*protocol, node, &plan.security)),
+        None => plan.servers.iter().all(|server| probe::is_serving(&probe::single_server_plan(&plan, *server), write)),
+    };
+    while !is_ready() {
+        cluster.check_running()?;
+        ensure!(
+            start.elapsed() < READY_TIMEOUT && check_interrupt().is_ok(),
+            "{name} accepts no writes from this machine at {:?}; check the firewalls. Node 1 says: {}",
+            plan.servers,
+            last_lines(&cluster.logs()[0])
+        );
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    if *warmup_secs > 0 {
+        let plan = run::choose_servers(Plan { secs: *warmup_secs, ..plan })?;
+        run::run(&plan, None, &mut NoopObserver).with_context(|| format!("cannot warm up {name}"))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,58 @@
+//! Writes the results folder of a comparison or a suite, in the form that `loadgen report` reads.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use serde_json::{Value, json};
+
+use crate::cluster::deployment::Deployment;
+use crate::cluster::system::expand_dirs;
+use crate::hosts::inventory::Inventory;
+use crate::results;
+use crate::results::redact::PathRedactor;
+use crate::results::report::read_json;
+
+pub struct ResultsDir {
+    pub dir: PathBuf,
+    versions: Value,
+}
+
+impl ResultsDir {
+    /// Creates the folder, or continues it. `series` lists the planned measurements.
+    pub fn open(dir: &Path, mut series: Value, inventory: &Inventory) -> Result<ResultsDir> {
+        results::prepare_dir(dir)?;
+        let mut versions =
+            read_json(&dir.join("versions.json")).unwrap_or(json!({ "loadgen": env!("CARGO_PKG_VERSION") }));
+        // `scripts/build` leaves this file beside the programs.
+        if let Ok(commit) = fs::read_to_string(expand_dirs("{bin}/commit")) {
+            versions["commit"] = commit.trim().into();
+        }
+        series["command"] = format!("loadgen {}", Vec::from_iter(std::env::args().skip(1)).join(" ")).into();
+        let folder = ResultsDir { dir: dir.into(), versions };
+        folder.write("series.json", &series)?;
+        folder.write("env.json", &inventory.describe()?)?;
+        folder.write("versions.json", &folder.versions).map(|()| folder)
+    }
+
+    pub fn add_version(&mut self, label: &str, cluster: &Deployment) -> Result<()> {
+        if self.versions.get(label).is_none() {
+            self.versions[label] = cluster.version().into();
+        }
+        self.write("versions.json", &self.versions)
+    }
+
+    pub fn run_dir(&self, workload: &str, system: &str, round: usize) -> PathBuf {
+        self.dir.join(format!("runs/{workload}/{system}/{round}"))
+    }
+
+    pub fn write(&self, name: &str, value: &Value) -> Result<()> {
+        write_text(&self.dir.join(name), &format!("{:#}\n", PathRedactor::from_env().redact_json(value)))
+    }
+}
+
+pub fn write_text(path: &Path, text: &str) -> Result<()> {
+    let result = path.parent().map_or(Ok(()), fs::create_dir_all);
+    let result = result.and_then(|()| fs::write(path, PathRedactor::from_env().redact_text(text)));
+    result.with_context(|| format!("cannot write {}", path.display()))
+}

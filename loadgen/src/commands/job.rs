@@ -1,0 +1,70 @@
+//! Runs the load as an indexed Kubernetes Job. The first pod coordinates and prints the result, and the others are its workers.
+
+use std::net::TcpListener;
+
+use anyhow::{Context, Result};
+use serde_json::{Value, json};
+
+use crate::hosts::inventory::LoadHosts;
+use crate::load::subprocess::child;
+use crate::wire::security::Credentials;
+
+const NAME: &str = "loadgen";
+const PORT: u16 = 7500;
+
+/// Returns the manifest for the current command line. `kubectl apply -f -` accepts it.
+pub fn manifest(image: &str, worker_count: usize) -> Value {
+    let (mut words, mut args) = (std::env::args().skip(1), Vec::new());
+    while let Some(word) = words.next() {
+        match word.strip_prefix("--print-job") {
+            Some("") => _ = words.next(),
+            Some(_) => {}
+            None => args.push(word),
+        }
+    }
+    args.push(format!("--job-coordinator={NAME}-0.{NAME}:{PORT}"));
+    let (metadata, labels) = (json!({ "name": NAME }), json!({ "app.kubernetes.io/name": NAME }));
+    let selector = json!({ "matchLabels": labels });
+    let pod = json!({
+        "subdomain": NAME, "restartPolicy": "Never", "automountServiceAccountToken": false,
+        "securityContext": { "runAsNonRoot": true, "runAsUser": 65532, "seccompProfile": { "type": "RuntimeDefault" } },
+        "topologySpreadConstraints": [
+            { "maxSkew": 1, "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "ScheduleAnyway", "labelSelector": selector },
+        ],
+        "containers": [{
+            "name": NAME, "image": image, "command": ["loadgen"], "args": args,
+            "securityContext": { "allowPrivilegeEscalation": false, "capabilities": { "drop": ["ALL"] } },
+            "envFrom": [{ "secretRef": { "name": NAME, "optional": true } }],
+            "volumeMounts": [{ "name": "secret", "mountPath": "/secret" }, { "name": "temp", "mountPath": "/tmp" }],
+        }],
+        "volumes": [{ "name": "secret", "secret": { "secretName": NAME, "optional": true } }, { "name": "temp", "emptyDir": {} }],
+    });
+    let job = json!({
+        "completionMode": "Indexed", "completions": worker_count + 1, "parallelism": worker_count + 1, "backoffLimit": 0,
+        "template": { "metadata": { "labels": labels }, "spec": pod },
+    });
+    let objects = [
+        ("v1", "Service", json!({ "clusterIP": "None", "publishNotReadyAddresses": true, "selector": labels })),
+        (
+            "networking.k8s.io/v1",
+            "NetworkPolicy",
+            json!({ "podSelector": selector, "ingress": [{ "from": [{ "podSelector": selector }] }] }),
+        ),
+        ("batch/v1", "Job", job),
+    ];
+    let items = objects.map(
+        |(version, kind, spec)| json!({ "apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec }),
+    );
+    json!({ "apiVersion": "v1", "kind": "List", "items": items })
+}
+
+/// In the first pod, returns the listener for the workers. In the others, works until the first pod has exited.
+pub fn join(coordinator: &str, credentials: &Credentials) -> Result<Option<LoadHosts>> {
+    if std::env::var("JOB_COMPLETION_INDEX").context("--job-coordinator needs $JOB_COMPLETION_INDEX")? != "0" {
+        return child::serve_job(coordinator, credentials).map(|()| None);
+    }
+    // The pod's own name may not be in the DNS yet.
+    let address = coordinator.parse().unwrap_or(std::net::SocketAddr::from(([0; 4], PORT)));
+    let listener = TcpListener::bind(address).with_context(|| format!("cannot listen on {address}"))?;
+    Ok(Some(LoadHosts::Pods(listener.into())))
+}

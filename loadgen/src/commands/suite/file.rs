@@ -1,0 +1,215 @@
+//! Reads a suite file, and finds its mistakes before anything is started. `loadgen/suites/README.md` describes the format.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::cluster::system::{Catalogue, NODES_MAX, System};
+use crate::commands::args::{LoadLine, MeasureArgs};
+use crate::hosts::inventory::read_toml;
+use crate::plan::args::TargetArgs;
+use crate::plan::{Plan, workload};
+use crate::results::report::Claim;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Suite {
+    title: String,
+    #[serde(default)]
+    about: String,
+    pub rounds: usize,
+    #[serde(default)]
+    pub flags: String,
+    #[serde(rename = "systems")]
+    system_tables: Vec<toml::Table>,
+    #[serde(skip)]
+    pub systems: Vec<System>,
+    pub workloads: Vec<Workload>,
+    #[serde(default)]
+    pub variants: Vec<Variant>,
+    #[serde(default)]
+    targets: Vec<Claim>,
+    /// The flags from the command line, which override all others.
+    #[serde(skip)]
+    overrides: String,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Workload {
+    pub name: String,
+    what: Option<String>,
+    #[serde(default)]
+    pub flags: String,
+    systems: Option<Vec<String>>,
+    pub rounds: Option<usize>,
+    #[serde(default)]
+    pub new_cluster: bool,
+    #[serde(default)]
+    pub before: Vec<String>,
+    #[serde(default)]
+    pub beside: Vec<String>,
+    pub rate: Option<RelativeRate>,
+}
+
+/// A fraction of the throughput in the first round of another workload.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RelativeRate {
+    pub fraction: f64,
+    pub workload: String,
+    pub system: Option<String>,
+}
+
+/// A size of the cluster and a network. All workloads run in each variant.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Variant {
+    pub name: String,
+    pub nodes: Option<u16>,
+    pub rtt_ms: f64,
+    pub loss_percent: f64,
+}
+
+impl Variant {
+    pub fn row_name(&self, workload: &str) -> String {
+        if self.name.is_empty() { workload.into() } else { format!("{workload}-{}", self.name) }
+    }
+}
+
+impl Workload {
+    pub fn runs_on(&self, system: &System) -> bool {
+        self.systems.as_ref().is_none_or(|names| names.contains(&system.name))
+    }
+}
+
+/// The names become directories.
+fn check_names<'a>(kind: &str, names: impl Iterator<Item = &'a String>) -> Result<Vec<&'a String>> {
+    let (names, mut seen) = (Vec::from_iter(names), BTreeSet::new());
+    ensure!(!names.is_empty(), "the suite has no {kind}");
+    for name in &names {
+        let is_valid =
+            name.starts_with(char::is_alphanumeric) && name.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
+        ensure!(is_valid, "{kind} {name:?}: a name consists of letters, digits, '-', '_' and '.'");
+        ensure!(seen.insert(*name), "{kind} {name:?} appears twice");
+    }
+    Ok(names)
+}
+
+fn position(kind: &str, name: &String, names: &[&String]) -> Result<usize> {
+    names
+        .iter()
+        .position(|other| *other == name)
+        .with_context(|| format!("there is no {kind} {name:?}; the suite has {names:?}"))
+}
+
+impl Suite {
+    pub fn read(path: &Path, overrides: String) -> Result<Suite> {
+        let (mut suite, mut catalogue) = (Suite { overrides, ..read_toml(path)? }, Catalogue::built_in());
+        for table in std::mem::take(&mut suite.system_tables) {
+            let system = catalogue.add(table).with_context(|| path.display().to_string())?;
+            suite.systems.push(System { program: path.with_file_name("").join(&system.program), ..system });
+        }
+        if suite.variants.is_empty() {
+            suite.variants.push(Variant::default());
+        }
+        suite.validate().with_context(|| path.display().to_string()).map(|()| suite)
+    }
+
+    /// Combines a workload's flags with those of the suite, the system and the command line.
+    pub fn load(&self, system: &System, flags: &str) -> Result<(TargetArgs, MeasureArgs)> {
+        LoadLine::parse_for(system.protocol, &[&self.flags, flags, &system.flags, &self.overrides].join(" "))
+    }
+
+    pub fn rows(&self) -> impl Iterator<Item = (String, &Workload)> {
+        self.workloads
+            .iter()
+            .flat_map(|workload| self.variants.iter().map(move |variant| (variant.row_name(&workload.name), workload)))
+    }
+
+    fn validate(&self) -> Result<()> {
+        let systems = check_names("system", self.systems.iter().map(|system| &system.name))?;
+        let workloads = check_names("workload", self.workloads.iter().map(|workload| &workload.name))?;
+        let row_names = Vec::from_iter(self.rows().map(|(name, _)| name));
+        let rows = check_names("workload", row_names.iter())?;
+        ensure!(self.rounds > 0, "rounds must be at least 1");
+        for Variant { name, nodes, rtt_ms, loss_percent } in &self.variants {
+            let is_valid = nodes.is_none_or(|count| (1..=NODES_MAX).contains(&count)) && *rtt_ms >= 0.0;
+            ensure!(
+                is_valid && (0.0..100.0).contains(loss_percent),
+                "variant {name:?}: nodes, rtt_ms or loss_percent is out of range"
+            );
+        }
+        for (index, workload) in self.workloads.iter().enumerate() {
+            workload.systems.iter().flatten().try_for_each(|name| position("system", name, &systems).map(drop))?;
+            for (rank, system) in self.systems.iter().enumerate().filter(|(_, system)| workload.runs_on(system)) {
+                let context = || format!("workload {:?} on {}", workload.name, system.name);
+                if let Some(rate) = &workload.rate {
+                    let source = position("system", rate.system.as_ref().unwrap_or(&system.name), &systems)?;
+                    let is_earlier = (source, position("workload", &rate.workload, &workloads)?) < (rank, index);
+                    ensure!(
+                        is_earlier && rate.fraction > 0.0,
+                        "{}: its rate must be a fraction of an earlier row",
+                        context()
+                    );
+                }
+                let flags = workload.flags.clone() + workload.rate.as_ref().map_or("", |_| " --rate 1");
+                for flags in workload.before.iter().chain(&workload.beside).chain([&flags]) {
+                    self.check_flags(system, flags).with_context(context)?;
+                }
+            }
+        }
+        for target in &self.targets {
+            let mut names = target.baseline_system.iter().chain([&target.system]);
+            names.try_for_each(|name| position("system", name, &systems).map(drop))?;
+            let mut names = target.baseline_workload.iter().chain([&target.workload]);
+            names.try_for_each(|name| position("workload", name, &rows).map(drop))?;
+        }
+        Ok(())
+    }
+
+    fn check_flags(&self, system: &System, flags: &str) -> Result<()> {
+        let (target, args) = self.load(system, flags)?;
+        let protocol = target.protocol();
+        ensure!(
+            system.ports.contains_key(protocol.cluster_file_key()),
+            "the system has no port for {}",
+            protocol.name()
+        );
+        let secs = Plan::from_args(&target, &args.load_args())?.secs;
+        ensure!(
+            args.fault.fault_at.is_none_or(|time| time < secs as f64),
+            "--fault-at lies outside of the window of {secs} s"
+        );
+        Ok(())
+    }
+
+    /// The contents of `series.json`.
+    pub fn series(&self) -> Value {
+        let workloads = Vec::from_iter(self.rows().map(|(name, Workload { what, flags, .. })| {
+            let base =
+                self.load(&self.systems[0], flags).ok().and_then(|(_, args)| args.load.workload).unwrap_or_default();
+            let what = what.as_deref().or(workload::find(&base).ok().map(|base| base.description)).unwrap_or(flags);
+            json!({ "name": name, "of": base, "what": what })
+        }));
+        let systems = Vec::from_iter(self.systems.iter().map(|system| &system.name));
+        json!({ "title": self.title, "about": self.about, "systems": systems, "workloads": workloads, "claims": self.targets })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_published_suites_are_valid() {
+        for entry in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/suites")).unwrap().flatten() {
+            if entry.path().extension().is_some_and(|extension| extension == "toml") {
+                Suite::read(&entry.path(), String::new()).unwrap();
+            }
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! `loadgen agent`: serves the requests of one loadgen on its standard input.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::link::{Link, last_lines};
+use super::procfs::{self, MachineStats};
+
+/// Kills the script's process group when the agent's end of the pipe closes, even if the agent was killed.
+const WATCHDOG: &str = "exec 3<&0 </dev/null; (read -r _ <&3; kill -KILL 0) & exec 3<&-";
+
+#[derive(Serialize, Deserialize)]
+pub enum Request {
+    Facts,
+    /// The machine's properties, for `env.json`.
+    Describe,
+    /// The usage of a process, and the counters of the machine and of the disk that holds a directory.
+    Sample(u32, Option<PathBuf>),
+    IsRunning(u32),
+    Signal(u32, i32),
+    /// Runs a script, and returns its output.
+    Run(String),
+    /// Starts a script, and returns its pid.
+    Spawn(String),
+    /// Kills a started script with all its children.
+    Stop(u32),
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Facts {
+    /// The agent's own directory.
+    pub dir: String,
+    pub program: String,
+    /// Hosts with the same id share a kernel, as containers do.
+    pub boot_id: String,
+    pub cores: usize,
+}
+
+#[derive(Default)]
+pub struct Agent {
+    children: BTreeMap<u32, Child>,
+}
+
+impl Agent {
+    pub fn handle(&mut self, request: Request) -> Result<Value> {
+        Ok(match request {
+            Request::Facts => json!(Facts {
+                dir: std::env::current_dir()?.display().to_string(),
+                program: std::env::current_exe()?.display().to_string(),
+                boot_id: procfs::read("/proc/sys/kernel/random/boot_id"),
+                cores: std::thread::available_parallelism()?.get(),
+            }),
+            Request::Describe => super::env::describe(".".as_ref()),
+            Request::Sample(pid, dir) => {
+                let disk = dir.as_deref().and_then(procfs::device_id);
+                json!((procfs::usage(pid), MachineStats::now(disk.as_deref())))
+            }
+            Request::IsRunning(pid) => {
+                // A zombie whose threads have all ended has released its ports and files.
+                let status = procfs::read(format!("/proc/{pid}/status"));
+                let [state, threads] = ["State:", "Threads:"].map(|label| procfs::first_word_after(&status, label));
+                json!(state.is_some() && (state, threads) != (Some("Z"), Some("1")))
+            }
+            Request::Signal(pid, signal) => {
+                let target = i32::try_from(pid).ok().and_then(Pid::from_raw).zip(Signal::from_named_raw(signal));
+                let (target, signal) = target.context("the server's pid is unknown")?;
+                kill_process(target, signal).with_context(|| format!("cannot signal process {pid}"))?;
+                Value::Null
+            }
+            Request::Run(script) => {
+                let output = Command::new("sh").args(["-c", &script]).output()?;
+                let errors = last_lines(&String::from_utf8_lossy(&output.stderr));
+                ensure!(output.status.success(), "{errors} ({})", output.status);
+                json!(String::from_utf8_lossy(&output.stdout).trim())
+            }
+            Request::Spawn(script) => {
+                let mut command = Command::new("sh");
+                command.args(["-c", &format!("{WATCHDOG}\n{script}")]).process_group(0).stdin(Stdio::piped());
+                let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+                json!(self.children.entry(child.id()).or_insert(child).id())
+            }
+            Request::Stop(pid) => {
+                self.children.remove(&pid).into_iter().for_each(stop);
+                Value::Null
+            }
+        })
+    }
+}
+
+/// A child is reaped only here, so its pid cannot have been reused.
+fn stop(mut child: Child) {
+    _ = (kill_process_group(Pid::from_child(&child), Signal::KILL), child.wait());
+}
+
+pub fn serve() {
+    let (mut link, mut agent) = (Link::new(io::stdin(), io::stdout()).greet(), Agent::default());
+    while let Ok(request) = link.receive() {
+        link.send(&agent.handle(request).map_err(|error| format!("{error:#}")));
+    }
+    agent.children.into_values().for_each(stop);
+}

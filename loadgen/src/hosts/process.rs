@@ -1,0 +1,116 @@
+//! A server process on some host.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use anyhow::{Context, Result};
+use rustix::process::Signal;
+
+use super::agent::Request;
+use super::procfs::{MachineStats, Usage};
+use super::{Host, in_parallel};
+
+/// The shell code for a server that loadgen has started.
+#[derive(Debug)]
+pub struct Script {
+    /// Sets the node's variables, and enters its directory.
+    pub prelude: String,
+    pub start: String,
+    /// Succeeds only on the leader.
+    pub is_leader: Option<String>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Process {
+    pub host: Arc<Host>,
+    /// A directory on the disk that holds the server's data.
+    data_dir: Option<PathBuf>,
+    pid: Arc<AtomicU32>,
+    pub script: Option<Arc<Script>>,
+}
+
+impl Process {
+    pub fn existing(host: Arc<Host>, pid: u32, data_dir: Option<PathBuf>) -> Process {
+        Process { host, data_dir, pid: Arc::new(pid.into()), script: None }
+    }
+
+    pub fn start(host: Arc<Host>, script: Script) -> Result<Process> {
+        let process = Process { script: Some(script.into()), ..Process::existing(host, 0, Some(".".into())) };
+        process.restart().map(|()| process)
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.pid.load(Ordering::Relaxed)
+    }
+
+    pub fn restart(&self) -> Result<()> {
+        let Script { prelude, start, .. } = self.script.as_deref().context("pass --restart-cmd")?;
+        self.stop();
+        let pid = self.host.call(Request::Spawn(format!("{prelude}\nexec >>log 2>&1\n{start}")))?;
+        self.pid.store(pid, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Kills the process if loadgen has started it.
+    pub fn stop(&self) {
+        _ = self.host.call::<()>(Request::Stop(self.pid()));
+    }
+
+    /// Runs a script with the server's variables, and returns its output.
+    pub fn run(&self, script: &str) -> Result<String> {
+        let prelude = self.script.as_ref().map_or("", |script| &script.prelude);
+        self.host.call(Request::Run(format!("{prelude}\n{script}")))
+    }
+
+    pub fn signal(&self, signal: Signal) -> Result<()> {
+        self.host.call(Request::Signal(self.pid(), signal.as_raw()))
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.host.call(Request::IsRunning(self.pid())).unwrap_or(false)
+    }
+
+    pub fn usage(&self) -> Option<Usage> {
+        self.sample().ok()?.0
+    }
+
+    fn sample(&self) -> Result<(Option<Usage>, MachineStats)> {
+        self.host.call(Request::Sample(self.pid(), self.data_dir.clone()))
+    }
+}
+
+/// The resource usage of all servers at one time.
+#[derive(Clone, Default)]
+pub struct Sample {
+    /// The usage of each server that exists.
+    pub servers: Vec<Option<Usage>>,
+    /// The sum over the servers' machines, or this machine if no server is known.
+    pub machines: MachineStats,
+    /// Set if a host did not respond.
+    pub error: Option<String>,
+}
+
+impl Sample {
+    pub fn take(processes: &[Process]) -> Sample {
+        if processes.is_empty() {
+            return Sample { machines: MachineStats::now(None), ..Sample::default() };
+        }
+        let (mut sample, mut machines) = (Sample::default(), BTreeMap::new());
+        for (process, result) in processes.iter().zip(in_parallel(processes, Process::sample)) {
+            let (usage, machine) =
+                result.map_err(|error| sample.error = Some(format!("{error:#}"))).unwrap_or_default();
+            sample.servers.push(usage);
+            machines.insert(&process.host.facts.boot_id, machine);
+        }
+        sample.machines = machines.into_values().fold(MachineStats::default(), MachineStats::plus);
+        sample
+    }
+
+    /// Returns each server's pid with its earlier and its current usage.
+    pub fn servers_since(&self, before: &Sample, processes: &[Process]) -> Vec<(u32, Usage, Usage)> {
+        let servers = processes.iter().zip(&before.servers).zip(&self.servers);
+        servers.filter_map(|((process, before), after)| Some((process.pid(), (*before)?, (*after)?))).collect()
+    }
+}

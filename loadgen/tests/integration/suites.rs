@@ -1,0 +1,59 @@
+//! Runs suite files on this machine, with null servers.
+
+use std::fs;
+use std::net::TcpStream;
+use std::process::Command;
+
+use testkit::{Process, wait_until};
+
+use crate::{LOADGEN, assert_output, loadgen_in, stderr_of};
+
+const SUITE: &str = r#"title = "Test"
+rounds = 1
+flags = "--secs 1 --warmup 0"
+systems = [{ name = "a", base = "null", protocol = "etcd" }]
+workloads = [{ name = "txn", flags = "--workload etcd-txn-put --clients 2" }]
+targets = [{ what = "rate", workload = "txn", figure = "ops_per_s", system = "a", least = 1e9 }]
+"#;
+
+#[test]
+fn a_suite_reports_a_missed_target_and_repeats_no_run() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("s.toml"), SUITE).unwrap();
+    let run = |flags: &str| loadgen_in(dir.path(), &format!("suite s.toml --results out --first-port 25710 {flags}"));
+    for is_first in [true, false] {
+        let output = run("");
+        assert_output(&output, 6, &["**missed**"]);
+        assert_eq!(stderr_of(&output).contains("txn, a, round 1"), is_first);
+    }
+    assert_output(&run("-- --secs 2"), 2, &["other flags"]);
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "the servers' directory is removed");
+}
+
+#[test]
+fn mistakes_in_a_suite_are_named() {
+    for (right, wrong, code, fragments) in [
+        ("rounds", "runds", 2, ["line 2", "runds"]),
+        ("--clients", "--klients", 2, ["workload \"txn\"", "--klients"]),
+        ("--secs 1", "--secs 0", 2, ["workload \"txn\"", "at least 1"]),
+        ("\"null\"", "\"nul\"", 2, ["no system \"nul\"", "zookeeper"]),
+        ("system = \"a", "system = \"b", 2, ["s.toml", "no system \"b\""]),
+        ("name = \"txn", "name = \"../txn", 2, ["../txn", "letters"]),
+        ("least", "leest", 2, ["line 6", "leest"]),
+        ("base", "start = 'echo no licence', base", 3, ["node 1 of a on localhost has exited", "no licence"]),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("s.toml"), SUITE.replace(right, wrong)).unwrap();
+        assert_output(&loadgen_in(dir.path(), "suite s.toml --results out --first-port 25720"), code, &fragments);
+    }
+}
+
+#[test]
+fn a_killed_loadgen_leaves_no_server_and_no_data() {
+    let (dir, is_up) = (tempfile::tempdir().unwrap(), || TcpStream::connect("127.0.0.1:25730").is_ok());
+    let args = "run --system null --rate 10 --secs 100 --first-port 25730".split(' ');
+    let mut loadgen = Process::spawn(Command::new(LOADGEN).current_dir(&dir).args(args));
+    wait_until("the server runs", is_up);
+    loadgen.0.kill().unwrap();
+    wait_until("everything is gone", || !is_up() && fs::read_dir(&dir).unwrap().count() == 0);
+}
