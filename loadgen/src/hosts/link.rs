@@ -137,7 +137,10 @@ impl Link {
         let last_line_at = self.last_polled_line_at.get_or_insert_with(Instant::now);
         let has_message =
             self.lines.try_iter().inspect(|_| *last_line_at = Instant::now()).any(|line| !line.is_empty());
-        has_message || last_line_at.elapsed() > SILENCE_MAX
+        if last_line_at.elapsed() > SILENCE_MAX {
+            self.close(Duration::ZERO);
+        }
+        has_message || self.writer.is_none()
     }
 
     fn next_line(&mut self) -> Result<String> {

@@ -16,6 +16,7 @@ fn in_lab(script: &str) -> Output {
           [ -n "$(pgrep -r R,S,D,T -x loadgen; ls /run/lab/data/)" ] || exit $status
           sleep 0.1
         done
+        pgrep -ax loadgen
         exit 99"#
     );
     let (dir, lab) = (tempfile::tempdir().unwrap(), concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/lab"));
