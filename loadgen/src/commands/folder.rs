@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use crate::cluster::deployment::Deployment;
 use crate::cluster::system::expand_dirs;
 use crate::hosts::inventory::Inventory;
+use crate::hosts::quote;
 use crate::results;
 use crate::results::redact::PathRedactor;
 use crate::results::report::read_json;
@@ -28,7 +29,8 @@ impl ResultsDir {
         if let Ok(commit) = fs::read_to_string(expand_dirs("{bin}/commit")) {
             versions["commit"] = commit.trim().into();
         }
-        series["command"] = format!("loadgen {}", Vec::from_iter(std::env::args().skip(1)).join(" ")).into();
+        let words = std::env::args().skip(1).map(|word| if word.contains(' ') { quote(&word) } else { word });
+        series["command"] = format!("loadgen {}", Vec::from_iter(words).join(" ")).into();
         let folder = ResultsDir { dir: dir.into(), versions };
         folder.write("series.json", &series)?;
         folder.write("env.json", &inventory.describe()?)?;

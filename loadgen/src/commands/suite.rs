@@ -68,7 +68,12 @@ impl SuiteArgs {
         let text = format!("# Overriding flags: {flags}\n{}", fs::read_to_string(&self.file)?);
         let text = results::redact::PathRedactor::from_env().redact_text(&text);
         let is_same = fs::read_to_string(self.results.join("suite.toml")).is_ok_and(|saved| saved == text);
-        let is_new = !self.results.join("runs").exists() && !self.results.join("runs.tar.gz").exists();
+        let is_new = !self.results.join("runs").exists();
+        ensure!(
+            !self.results.join("runs.tar.gz").exists(),
+            "{} is archived; pass another --results",
+            self.results.display()
+        );
         ensure!(
             is_same || is_new,
             "{} has results of another suite or other flags; pass another --results",

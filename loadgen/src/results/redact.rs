@@ -27,7 +27,7 @@ impl PathRedactor {
     }
 
     pub fn redact_text(&self, text: &str) -> String {
-        self.0.iter().fold(text.to_string(), |text, (path, replacement)| replace_path(&text, path, replacement))
+        self.0.iter().fold(hide_secrets(text), |text, (path, replacement)| replace_path(&text, path, replacement))
     }
 
     /// Redacts all strings except the `prefix` field, because ZooKeeper keys look like file paths.
@@ -68,11 +68,33 @@ fn replace_path(text: &str, path: &str, replacement: &str) -> String {
     output + rest
 }
 
+/// Replaces the values of `--user` and `--token` in a command line.
+fn hide_secrets(text: &str) -> String {
+    let mut text = text.to_string();
+    for flag in ["--user", "--token"] {
+        for (offset, _) in text.clone().rmatch_indices(flag) {
+            let value = text[offset + flag.len()..].trim_start_matches([' ', '=', '\'', '"']);
+            let start = text.len() - value.len();
+            let delimiters: &[char] = if text[..start].ends_with('\'') { &['\''] } else { &[' ', '"', '\n'] };
+            if start > offset + flag.len() {
+                text.replace_range(start..start + value.find(delimiters).unwrap_or(value.len()), "SECRET");
+            }
+        }
+    }
+    text
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn passwords_and_tokens_are_hidden() {
+        let text = PathRedactor::from_env().redact_text("--user a:b --token=c '--user' 'd:e f' --users 3");
+        assert_eq!(text, "--user SECRET --token=SECRET '--user' 'SECRET' --users 3");
+    }
 
     #[test]
     fn local_paths_are_replaced_by_placeholders() {
