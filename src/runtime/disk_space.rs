@@ -97,7 +97,7 @@ pub fn watch(config: &Config, dir: Arc<DataDir>, params: Params, volume: Arc<Vol
         let checkpoint_count = Some(volume.checkpoints.completed.read());
         let reserve_bytes = (limit / 32).min(CHECKPOINT_RESERVE_MAX);
         if let Some(limit) = configured_limit {
-            let other_bytes = used_bytes.saturating_sub(allocated_bytes_of(dir.path(), &["pages-"]));
+            let other_bytes = allocated_bytes(dir.path()).saturating_sub(allocated_bytes_of(dir.path(), &["pages-"]));
             let page_limit = DiskSpace::page_limit(limit, &params, other_bytes);
             volume.page_limit.set(page_limit.saturating_sub(reserve_bytes).max(1));
         }
