@@ -22,6 +22,8 @@ const BURST_LINGER: Nanos = Nanos(400_000);
 const BURST_GAP: Nanos = Nanos(200_000);
 /// The leader expects bursts if this many of its last 32 batches combined proposals that arrived at different times.
 const BURST_BATCHES_MIN: u32 = 3;
+/// A batch of this size does not wait for the rest of a burst. Under full load, that would leave the disks idle.
+const BURST_BYTES_MAX: usize = 12 << 10;
 /// A batch of this size never waits.
 const LINGER_BYTES_MAX: usize = 128 << 10;
 
@@ -165,7 +167,7 @@ impl ProposalQueue {
         let bytes = BATCH_HEADER_BYTES + self.bytes;
         let deadline = if should_linger(bytes, in_flight_bytes()) {
             oldest_arrival.plus(BATCH_LINGER)
-        } else if self.shared_batches.count_ones() >= BURST_BATCHES_MIN {
+        } else if bytes < BURST_BYTES_MAX && self.shared_batches.count_ones() >= BURST_BATCHES_MIN {
             oldest_arrival.plus(BURST_LINGER).min(self.proposals.back()?.arrived_at.plus(BURST_GAP))
         } else {
             return None;
