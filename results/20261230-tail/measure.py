@@ -129,6 +129,30 @@ def writes():
                 emit(round=number, **json.loads(line))
 
 
+def optimised():
+    """Lone writes on a new cluster."""
+    for number in ROUNDS:
+        for system in ["quorate", "hollow"]:
+            with start(system) as cluster:
+                emit(round=number, load="lone", **cluster.run(LONE, action=cluster.checkpoint))
+        for line in subprocess.check_output([os.environ["RIVALS"], str(SECONDS)]).splitlines():
+            emit(round=number, **json.loads(line))
+
+
+def directory():
+    """The largest directory of three nodes with 10,000 keys under full load."""
+    def watch():
+        sizes, end = [], time.monotonic() + SECONDS - 2
+        while time.monotonic() < end:
+            command = ["du", "-sB1000000", *Path(cluster.file).parent.glob("node-?")]
+            sizes += map(int, subprocess.run(command, capture_output=True).stdout.split()[::2])
+            time.sleep(0.5)
+        return {"directory_mb": max(sizes)}
+
+    with start("quorate") as cluster:
+        emit(round=1, load="closed", **cluster.run("", action=watch))
+
+
 def lone():
     """$EARLIER_BIN has a build without early checkpoints."""
     global BIN
@@ -163,7 +187,7 @@ def deletion():
     for number in ROUNDS:
         with start("quorate") as cluster:
             cluster.fill(1_500_000, 100)
-            emit(round=number, load="delete", **cluster.run(open_loop(1000), action=delete))
+            emit(round=number, load="delete", **cluster.run(open_loop(1000) + " --explain", action=delete))
 
 
 def hashes():
@@ -182,11 +206,11 @@ def hashes():
 
 def checkpoints():
     """Writes to all keys cause large checkpoints. Writes to few keys cause small ones."""
-    load = open_loop(10_000) + " --prefix=bulk/ --value-size=1024 --no-preload"
+    load = open_loop(10_000) + " --prefix=bulk/ --no-preload"
     with start("quorate") as cluster:
-        cluster.fill(4_000_000, 1024)
+        cluster.fill(4_400_000, 1024)
         for number in ROUNDS:
-            emit(round=number, load="checkpoints", **cluster.run(f"{load} --keys=4000000 --seed={number}", action=cluster.checkpoint))
+            emit(round=number, load="checkpoints", **cluster.run(f"{load} --keys=4400000", action=cluster.checkpoint))
             cluster.settle()
             emit(round=number, load="none", **cluster.run(f"{load} --keys=10000"))
 

@@ -32,6 +32,14 @@ def targets():
     yield against_rivals("lone write p50 over the better rival's", P50, "lone", 0.6)
     yield "lone write p50 over the hollow cluster's", 1.1, figure("writes", P50, "lone") / figure("writes", P50, "lone", "hollow")
     yield "the same with early checkpoints", 1.1, figure("lone", P50, "now") / figure("lone", P50, "now", "hollow")
+    ours, hollow, aeron = (figure("optimised", P50, "lone", system) for system in ["quorate", "hollow", "aeron-yield"])
+    yield "the same in the optimised build, with early recycling", 1.1, ours / hollow
+    yield "that build's lone write p50 over Aeron Cluster's", 0.6, ours / aeron, hollow / aeron
+    yield "slowest HashKV of 1 GB, s", 10, figure("hashes", "request_s", "hash", summary=max)
+    yield "p99.9 beside HashKV over that without", 2, figure("hashes", P999, "hash") / figure("hashes", P999, "alone")
+    before, now = (figure("throughput", "ops_per_s", "closed", commit) for commit in ["c090834c", "57cd4bae"])
+    yield "writes/s before this work over those after it", 1.03, before / now
+    yield "largest directory with a state of 1 MB under full load, MB", 1500, figure("directory", "directory_mb", "closed")
     polled, asleep = (figure("polling", P50, f"--busy-poll-us={time}") for time in [200, 0])
     yield "lone local read p50 with busy polling over that without", 0.7, polled / asleep
     yield "slowest write of all rounds while 1.5 M keys are deleted, ms", 50, figure("deletion", "max_us", "delete", summary=max) / 1000
