@@ -61,7 +61,7 @@ pub fn is_leader(target: Protocol, node: &Node, security: &SecurityConfig) -> bo
         return process.is_running() && process.run(test).is_ok();
     }
     if let Some(admin) = node.admin {
-        // The admin port may use TLS or not, whatever the clients do.
+        // Try TLS first, because a client port may use TLS while the admin port does not.
         let configs = [security.tls.clone(), None].map(|tls| SecurityConfig { tls, ..SecurityConfig::default() });
         let mut configs = configs.iter().skip(security.tls.is_none().into());
         return configs
