@@ -22,6 +22,7 @@ mod snapshots;
 mod status;
 mod storage;
 mod timings;
+mod window;
 
 use std::sync::Arc;
 
@@ -62,7 +63,7 @@ pub struct OrderLimits {
     /// A batch is closed at this size. A single larger proposal may exceed it.
     pub batch_bytes: usize,
     /// The maximum number of uncommitted batches. A lower limit yields larger batches. A higher limit keeps the pipeline full
-    /// during a slow disk write.
+    /// during a slow disk write. `Window` raises it for long links.
     pub in_flight_max: u64,
     /// The minimum growth of the log, in bytes, between two checkpoints. The interval approaches six times the size of a large
     /// checkpoint, so that checkpoints add little to the log's write volume.

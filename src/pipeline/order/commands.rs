@@ -43,7 +43,10 @@ impl Order {
             && !self.disk_space.is_log_full
             && !self.is_writing_final_checkpoint()
             && self.replica.can_propose()
-            && self.replica.uncommitted_count() < self.limits.in_flight_max
+            && self
+                .timings
+                .window
+                .has_room(&self.limits, self.replica.uncommitted_count(), || self.replica.uncommitted_bytes())
             && !self.replica.is_disk_backlogged()
             && self.linger_deadline(now).is_none()
         {
@@ -86,7 +89,7 @@ impl Order {
 
     /// The time until which the queued commands wait to fill a batch, or `None` if they do not wait.
     pub(super) fn linger_deadline(&self, now: Nanos) -> Option<Nanos> {
-        self.queue.linger_deadline(now, || self.replica.uncommitted_bytes())
+        self.queue.linger_deadline(now, self.timings.window.linger(&self.limits), || self.replica.uncommitted_bytes())
     }
 
     pub(super) fn request_read_index(&mut self, now: Nanos) {

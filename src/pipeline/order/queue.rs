@@ -14,8 +14,6 @@ use crate::message::Proposals;
 const BODY_MAX: usize = BATCH_MAX - BATCH_HEADER_BYTES;
 const _: () = assert!(ENVELOPE_BYTES + PAYLOAD_MAX == BODY_MAX);
 
-/// The maximum time that a batch waits for more commands while larger batches are in flight.
-const BATCH_LINGER: Nanos = Nanos(4_000_000);
 /// The maximum time that a batch waits for the rest of a burst of proposals.
 const BURST_LINGER: Nanos = Nanos(400_000);
 /// A burst has ended if no proposal arrives for this long.
@@ -162,11 +160,11 @@ impl ProposalQueue {
 
     /// The time until which the queued commands wait to fill a batch, or `None` if they do not wait. `in_flight_bytes` returns
     /// the size of the uncommitted batches.
-    pub fn linger_deadline(&self, now: Nanos, in_flight_bytes: impl Fn() -> usize) -> Option<Nanos> {
+    pub fn linger_deadline(&self, now: Nanos, linger: Nanos, in_flight_bytes: impl Fn() -> usize) -> Option<Nanos> {
         let oldest_arrival = self.proposals.front()?.arrived_at;
         let bytes = BATCH_HEADER_BYTES + self.bytes;
         let deadline = if should_linger(bytes, in_flight_bytes()) {
-            oldest_arrival.plus(BATCH_LINGER)
+            oldest_arrival.plus(linger)
         } else if bytes < BURST_BYTES_MAX && self.shared_batches.count_ones() >= BURST_BATCHES_MIN {
             oldest_arrival.plus(BURST_LINGER).min(self.proposals.back()?.arrived_at.plus(BURST_GAP))
         } else {
@@ -254,6 +252,8 @@ mod tests {
 
     use super::*;
 
+    const BATCH_LINGER: Nanos = Nanos(4_000_000);
+
     /// With one outstanding write per client, two clients never wait for each other, but a third client waits.
     #[test]
     fn many_small_writes_share_batches() {
@@ -271,8 +271,8 @@ mod tests {
             let mut commands = Vec::new();
             Envelope::default().write(&vec![0; bytes], &mut commands);
             queue.push_internal(Nanos(0), 1, commands);
-            assert_eq!(queue.linger_deadline(Nanos(0), || 1 << 20), deadline);
-            assert_eq!(queue.linger_deadline(Nanos(0), || 0), None);
+            assert_eq!(queue.linger_deadline(Nanos(0), BATCH_LINGER, || 1 << 20), deadline);
+            assert_eq!(queue.linger_deadline(Nanos(0), BATCH_LINGER, || 0), None);
             drain(&mut queue);
         }
     }
@@ -286,7 +286,7 @@ mod tests {
                 Envelope::default().write(&[0], &mut commands);
                 queue.push_internal(Nanos(*arrival), 1, commands);
             }
-            let deadline = queue.linger_deadline(Nanos(0), || 0);
+            let deadline = queue.linger_deadline(Nanos(0), BATCH_LINGER, || 0);
             drain(&mut queue);
             deadline
         };

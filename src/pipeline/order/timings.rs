@@ -4,6 +4,8 @@ use quorate_base::{Index, Nanos};
 use quorate_journal::{Batch, BatchHeader};
 use quorate_observe::{IoPacer, LatencyTracker, SharedHistogram, Trace, Traces};
 
+use super::window::Window;
+
 /// Times the progress of batches. Each event is recorded in both the histograms and the traces, so that the two agree.
 #[derive(Debug, Default)]
 pub struct BatchTimings {
@@ -11,6 +13,7 @@ pub struct BatchTimings {
     disk: LatencyTracker,
     apply: LatencyTracker,
     pub traces: Traces,
+    pub window: Window,
     /// The last log index at startup. Replayed batches are not timed, because replay queues many at once and would skew the
     /// latencies.
     replay_end: Index,
@@ -38,11 +41,13 @@ impl BatchTimings {
     pub fn on_durable(&mut self, now: Nanos, up_to: Index) {
         self.disk.end(up_to.0, now);
         self.traces.on_durable(now, up_to);
+        self.window.on_durable(now, up_to);
     }
 
     pub fn on_committed(&mut self, now: Nanos, up_to: Index) {
         self.commit.end(up_to.0, now);
         self.traces.on_committed(now, up_to);
+        self.window.on_committed(now, up_to);
     }
 
     /// Starts timing the apply latency, unless the batch is being replayed.
@@ -60,6 +65,7 @@ impl BatchTimings {
     /// Discards the measurements of pending proposals, which may never commit.
     pub fn on_leader_change(&mut self) {
         self.commit.clear();
+        self.window = Window::default();
     }
 
     /// Publishes the histograms that are due. Returns when to call again.
