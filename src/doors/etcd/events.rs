@@ -188,8 +188,8 @@ impl Session {
                 let awaits_leader = call.requires_leader && !cx.is_serving;
                 let timeout = if awaits_leader { conn.leaderless_since.plus(NO_LEADER_TIMEOUT) } else { Nanos::MAX };
                 next_deadline = next_deadline.min(call.deadline).min(timeout);
-                if let Phase::QueuedHash = call.phase {
-                    queued_hash.get_or_insert(stream);
+                if let Phase::QueuedHash { not_before } = call.phase {
+                    queued_hash = queued_hash.or((not_before <= now).then_some(stream));
                     next_deadline = next_deadline.min(now.plus(HASH_POLL_INTERVAL));
                 }
             }

@@ -61,6 +61,7 @@ impl Session {
             is_half_closed: false,
             pending_renewals: 0,
             unchecked_renewals: Default::default(),
+            hash_restarts: 0,
             next_watch_id: 0,
             message: Vec::new(),
             phase: Phase::Receiving,

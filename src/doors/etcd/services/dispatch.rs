@@ -327,9 +327,9 @@ impl Session {
         let scan_phase = match method {
             Method::Hash | Method::HashKv => {
                 let revision = if method == Method::Hash { 0 } else { decode::<HashKvRequest>(&message)?.revision };
+                call.message = message;
                 let Some(permit) = HashPermit::try_acquire(&door.config) else {
-                    call.message = message;
-                    self.queue_hash(cx, stream);
+                    self.queue_hash(cx, stream, cx.now);
                     return Ok(());
                 };
                 Phase::HistoryScan(HistoryScan::hash(view, permit, revision)?.into())

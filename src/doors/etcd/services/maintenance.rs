@@ -1,5 +1,6 @@
 //! The `Hash`, `HashKV` and `Snapshot` calls. A worker thread scans a read view in steps, at the client's pace.
 
+use quorate_base::Nanos;
 use quorate_bolt::Writer;
 use quorate_door::Cx;
 use quorate_door::watch::UNSENT_BYTES_MAX;
@@ -19,6 +20,9 @@ use crate::state::history_scan::{
 };
 use crate::state::session::Session;
 
+const HASH_RESTARTS_MAX: u8 = 3;
+/// Before a hash starts again, the node gets this long to evict pages.
+const HASH_RESTART_DELAY: Nanos = Nanos(500_000_000);
 /// The number of snapshot bytes in one response message. The final checksum is sent in a message of its own.
 const CHUNK_SIZE: usize = 32 << 10;
 const CHECKSUM_SIZE: usize = 32;
@@ -33,6 +37,7 @@ impl Session {
         match std::mem::take(&mut *pass) {
             HistoryPass::Hashed { hash, revision } => return self.send_hash(cx, stream, &scan.view, hash, revision),
             HistoryPass::Written(mut export, writer) => return self.finish_snapshot(cx, stream, &mut export, *writer),
+            _ if scan.is_revoked => return self.restart_hash(cx, stream),
             unfinished => *pass = unfinished,
         }
         if let HistoryPass::Write(export, writer) = &mut *pass {
@@ -56,8 +61,17 @@ impl Session {
         self.set_phase(stream, Phase::HistoryScan(scan));
     }
 
-    pub(crate) fn queue_hash(&mut self, cx: &mut Cx<'_>, stream: u32) {
-        self.set_phase(stream, Phase::QueuedHash);
+    fn restart_hash(&mut self, cx: &mut Cx<'_>, stream: u32) {
+        let Some(call) = self.call(stream).filter(|call| call.hash_restarts < HASH_RESTARTS_MAX) else {
+            let text = "too much data changed during the hash; retry under less load, or raise --memory and --disk";
+            return self.reject(cx, stream, &rpc_error(code::RESOURCE_EXHAUSTED, text));
+        };
+        call.hash_restarts += 1;
+        self.queue_hash(cx, stream, cx.now.plus(HASH_RESTART_DELAY));
+    }
+
+    pub(crate) fn queue_hash(&mut self, cx: &mut Cx<'_>, stream: u32, not_before: Nanos) {
+        self.set_phase(stream, Phase::QueuedHash { not_before });
         let conn = self.conn();
         conn.next_timeout = conn.next_timeout.min(cx.now.plus(HASH_POLL_INTERVAL));
         self.set_alarm(cx);

@@ -42,6 +42,8 @@ pub(crate) struct Call {
     pub pending_renewals: u32,
     /// The lease ids of the renewals that wait for a permission check. Only the first renewal's check is in progress.
     pub unchecked_renewals: VecDeque<u64>,
+    /// How often a hash has started again because its read view was revoked.
+    pub hash_restarts: u8,
     /// The next watch id to assign on a watch stream.
     pub next_watch_id: i64,
     /// The part of a request message that has arrived so far. While the call runs, this field holds the complete request if it is
@@ -73,7 +75,9 @@ pub(crate) enum Phase {
     RangeScan(Box<RangeScan>),
     HistoryScan(Box<HistoryScan>),
     /// The call waits, without a read view, until no other hash is running.
-    QueuedHash,
+    QueuedHash {
+        not_before: Nanos,
+    },
     Recipe(Box<Recipe>),
     /// The caller has passed the permission check. The call awaits the members' names and client URLs.
     Authorized,

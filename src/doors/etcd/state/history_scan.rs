@@ -33,6 +33,8 @@ pub struct HistoryScan {
     pub job: Arc<Job>,
     pub memory_bytes: usize,
     pub hash_permit: Option<HashPermit>,
+    /// Set if a hash must give up its view after the current step.
+    pub is_revoked: bool,
 }
 
 /// The right to use `Config::hash_bytes_max`. A node runs one hash at a time.
@@ -166,6 +168,7 @@ impl HistoryScan {
             job: Arc::new(Job::Scan(view.clone(), Mutex::new(pass))),
             memory_bytes: 0,
             hash_permit: None,
+            is_revoked: false,
         }
     }
 

@@ -15,9 +15,14 @@ use crate::state::watches::{DeferredResponse, WatchState};
 const SCAN_BYTES: usize = 64 << 10;
 
 impl Session {
+    /// Returns whether the connection must be closed. A hash has sent nothing yet, so it starts again instead.
     pub fn holds_revoked_view(&mut self, revoked_views: &RevokedViews) -> bool {
-        self.conn.iter_mut().flat_map(|conn| conn.server.calls_mut()).any(|(_, call)| match &call.phase {
+        self.conn.iter_mut().flat_map(|conn| conn.server.calls_mut()).any(|(_, call)| match &mut call.phase {
             Phase::RangeScan(scan) => scan.view.as_ref().is_some_and(|view| revoked_views.contains(view)),
+            Phase::HistoryScan(scan) if scan.hash_permit.is_some() => {
+                scan.is_revoked |= revoked_views.contains(&scan.view);
+                false
+            }
             Phase::HistoryScan(scan) => revoked_views.contains(&scan.view),
             _ => false,
         })
