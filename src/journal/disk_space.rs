@@ -69,7 +69,8 @@ impl DiskSpace {
         page_file_bytes(disk_limit, params) / 20 * 7
     }
 
-    /// Like `state_limit_for`, but without the room for deletions. Use this only if the file system has that room beyond the limit.
+    /// Like `state_limit_for`, but without the room for deletions: a checkpoint after a large one may fail until the history is
+    /// compacted. Use this only for a configured limit, which an operator can raise.
     pub fn dense_state_limit(disk_limit: u64, params: &Params) -> u64 {
         match disk_limit {
             DENSE_LIMIT_MIN.. => page_file_bytes(disk_limit, params) / 25 * 11,

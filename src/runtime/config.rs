@@ -45,7 +45,7 @@ keys! {
         /// Directory of the log and the checkpoints [default: ./quorate-data]
         pub data: PathBuf,
         /// Size limit of the data directory, including log and checkpoints, such as 20G; writes that add data are rejected before
-        /// a majority would exceed it [default: the space of its file system]
+        /// a majority would exceed it. Temporary files do not count [default: the space of its file system]
         pub disk: Size,
         /// Memory limit of the process, such as 8G; above it, keys and znodes that were not used recently are kept on disk only
         /// [default: four fifths of the machine's memory, or of the container's limit]

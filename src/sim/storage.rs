@@ -74,6 +74,7 @@ impl World {
         volume.disk_limit.set(disk_limit);
         volume.state_limit.set(disk_limit / 5 * 2);
         volume.used_bytes.set(machine.disk.allocated_bytes());
+        volume.page_limit.set(machine.page_limit.unwrap_or(disk_limit));
         if self.swarm.checkpoints.memory_budget == MEMORY_BUDGET {
             MEMORY_USED.set(process.core.apply.machine().resident_bytes());
             if MEMORY_USED.get() > MEMORY_BUDGET + MEMORY_TOLERANCE {
@@ -151,11 +152,19 @@ impl Script<'_> {
         (0..self.key_count).try_for_each(|key| self.put(key))
     }
 
-    /// One follower's log has room, but its checkpoints have none.
+    /// One follower's log has room, but its checkpoints have none. Either its file system is full, or it has reached `--disk`.
     fn fill_beside_full_disk(&mut self) -> Result<()> {
-        let follower = self.follower()?;
-        self.world.machines[follower].disk.options.are_pages_full = true;
+        let (follower, has_limit) = (self.follower()?, self.rng.chance(0.5));
+        let page_bytes = |script: &Self| script.process(follower).core.order.volume().page_bytes.read();
+        let limit = page_bytes(self) + self.rng.between(1, self.value_bytes * u64::from(self.key_count));
+        self.world.machines[follower].page_limit = has_limit.then_some(limit);
+        self.world.machines[follower].disk.options.are_pages_full = !has_limit;
         self.fill()?;
+        if has_limit {
+            self.sleep(6_000)?; // Several checkpoints fail.
+            ensure!(page_bytes(self) <= limit, "47: the page files take {} of {limit} bytes", page_bytes(self));
+        }
+        self.world.machines[follower].page_limit = None;
         self.world.machines[follower].disk.options.are_pages_full = false;
         self.check_keys(None)
     }

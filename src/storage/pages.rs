@@ -33,8 +33,6 @@ const DISK_BYTES_PER_SEC: u64 = 256 << 20;
 const FREQUENT_BYTES_PER_SEC: u64 = 16 << 20;
 /// The same for any other checkpoint.
 const RARE_BYTES_PER_SEC: u64 = 128 << 20;
-/// After this many checkpoints in a row have failed at the disk limit, the next may exceed it. Only a checkpoint can then free space.
-const FAILURES_AT_LIMIT_MAX: u8 = 3;
 
 /// An operation on a page file or a root file.
 #[derive(Clone, Copy, Debug)]
@@ -75,9 +73,8 @@ pub struct PageWriter {
     attempt_id: u32,
     /// Set at shutdown, so that extents are written at full speed.
     pub is_stopping: bool,
-    /// Whether a write has found the file system full since the last root was sealed.
-    is_disk_full: bool,
-    failures_at_limit: u8,
+    /// Whether a write has run out of space since the last root was sealed.
+    pub is_disk_full: bool,
     pub outbox: Vec<StorageOut>,
     pub volume: Arc<VolumeStats>,
 }
@@ -141,7 +138,6 @@ impl PageWriter {
             attempt_id: 0,
             is_stopping: false,
             is_disk_full: false,
-            failures_at_limit: 0,
             outbox: Vec::new(),
             volume: Arc::default(),
         }
@@ -247,6 +243,10 @@ impl PageWriter {
         self.slots.live_roots()
     }
 
+    pub fn has_root_file(&self, root: &Arc<Root>) -> bool {
+        self.slots.has_root_file(root)
+    }
+
     /// Starts returning the free slots to the file system, except for `spare_bytes`.
     pub fn reclaim(&mut self, spare_bytes: u64) {
         self.spare_slot_count = Some((spare_bytes / self.extent_bytes) as usize);
@@ -285,11 +285,14 @@ impl PageWriter {
             attempt.next_write_at = now.plus(attempt.idle_interval(self.extent_bytes).plus(pause));
             let page_limit = self.volume.page_limit.read();
             let is_at_limit = page_limit > 0 && (self.slots.allocated_count() + 1) * self.extent_bytes > page_limit;
-            if is_at_limit && self.slots.must_grow() && self.failures_at_limit < FAILURES_AT_LIMIT_MAX {
+            if is_at_limit && self.slots.must_grow() {
                 self.slots.refresh(&attempt.extents);
                 if self.slots.must_grow() {
                     attempt.queue.clear();
-                    self.fail_at_limit();
+                    self.set_disk_full(true);
+                    self.fail(
+                        &"the data directory has reached its limit (if this repeats, delete data or raise --disk)",
+                    );
                     return now;
                 }
             }
@@ -396,22 +399,8 @@ impl PageWriter {
         }
     }
 
-    fn fail_at_limit(&mut self) {
-        self.failures_at_limit += 1;
-        self.set_disk_full(true);
-        self.fail(&match self.failures_at_limit {
-            FAILURES_AT_LIMIT_MAX => {
-                "no space can be freed, so the next checkpoint may exceed --disk; raise that limit"
-            }
-            _ => "the data directory has reached its limit (--disk)",
-        });
-    }
-
     fn set_disk_full(&mut self, is_full: bool) {
         self.volume.lacks_page_space.set(is_full.into());
-        if !is_full {
-            self.failures_at_limit = 0;
-        }
         if std::mem::replace(&mut self.is_disk_full, is_full) != is_full {
             self.outbox.push(StorageOut::DiskFull(is_full));
         }

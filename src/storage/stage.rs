@@ -275,6 +275,9 @@ impl Storage {
         }
         let mut deadline = self.poll_load();
         let (cx, checkpointer) = (&mut self.cx, &mut self.checkpointer);
+        if cx.pages.is_disk_full {
+            self.senders.end_obsolete(&cx.pages);
+        }
         deadline = deadline.min(self.senders.poll(cx));
         // Damage that a load finds concerns the checkpoint that is being loaded.
         while self.load.is_none()

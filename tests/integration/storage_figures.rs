@@ -5,6 +5,8 @@
 //! ```
 
 use std::fs::{self, File};
+use std::io::Write;
+use std::net::TcpStream;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
@@ -14,7 +16,7 @@ use quorate_realms::kv::ops::{Delete, HistoryQuery};
 use serde_json::json;
 use testkit::{Cluster, Node, Server, env_or, poll_until, put_op, quorate, temp_dir, wait_for_ok, wait_until};
 
-use crate::checkpoints::checkpoint_counter;
+use crate::checkpoints::{checkpoint_counter, make_checkpoint};
 use crate::storage::{directory_mb, recycle_log, value};
 
 /// A value of this size has a leaf of its own.
@@ -202,4 +204,27 @@ fn the_state_takes_two_fifths_of_the_disk() {
         json!({ "limit_mb": LIMIT_MB, "keys": key_count, "disk": disk_status, "peak_directory_mb": peak_mb })
     );
     assert!(peak_mb <= LIMIT_MB);
+}
+
+/// Each stalled snapshot keeps the extents of another checkpoint.
+#[test]
+#[ignore = "manual: needs an optimised server"]
+fn long_reads_end_at_the_disk_limit() {
+    let dir = temp_dir();
+    let mut server = Server::new(&dir.join("node"));
+    server.set("disk", "400000000").listen("etcd").start();
+    let (node, mut client, mut readers) = (server.node(), server.client(), Vec::new());
+    for _ in 0..8 {
+        for key in 0..400u32 {
+            let revision = wait_for_ok("writes resume", || client.put(&key.to_be_bytes(), &[1; 200_000]));
+            _ = client.compact(revision);
+            assert!(directory_mb(&node) <= 400);
+        }
+        make_checkpoint(&node, &node);
+        let mut reader = TcpStream::connect(node.address("etcd")).unwrap();
+        reader.write_all(b"POST /v3/maintenance/snapshot HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}").unwrap();
+        reader.peek(&mut [0]).unwrap();
+        readers.push(reader);
+    }
+    assert!(server.log().contains("its long read keeps old data"), "{}", server.log());
 }

@@ -70,6 +70,10 @@ impl Slots {
         self.live_roots.iter().filter_map(Weak::upgrade)
     }
 
+    pub fn has_root_file(&self, root: &Arc<Root>) -> bool {
+        self.roots.values().any(|other| Arc::ptr_eq(other, root))
+    }
+
     /// Chooses the next free slots to return to the file system. Spares the `spare_count` slots that will be used first.
     pub fn next_hole(&mut self, spare_count: usize) -> Option<Range<u32>> {
         let free = &self.free[..self.free.len().saturating_sub(spare_count)];

@@ -137,3 +137,21 @@ fn an_older_checkpoint_does_not_satisfy_a_request() {
     harness.apply.0.send(StateEvent::Progress(StateProgress { has_replayed: true, ..StateProgress::default() }));
     assert!(matches!(harness.settle().1[..], [StateRequest::BeginCheckpoint { .. }]));
 }
+
+#[test]
+fn a_full_disk_ends_the_transfer_of_a_removed_checkpoint() {
+    let mut harness = Harness::new();
+    let [root, _] = [7, 8].map(|index| {
+        harness.begin_checkpoint(index);
+        harness.settle();
+        harness.confirm_checkpoint()
+    });
+    let old_root = Arc::downgrade(&root);
+    harness.order.0.send(StorageIn::SendDeltaPart { to: quorate_base::NodeId(2), root, since: Index(0), part: 0 });
+    harness.order.0.send(StorageIn::RemoveRoot(Index(7)));
+    for is_full in [false, true] {
+        harness.storage.cx.pages.is_disk_full = is_full;
+        harness.settle();
+        assert_eq!(old_root.upgrade().is_none(), is_full);
+    }
+}

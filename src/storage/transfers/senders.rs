@@ -11,6 +11,7 @@ use tracing::Span;
 
 use super::IDLE_TIMEOUT;
 use crate::message::StorageOut;
+use crate::pages::PageWriter;
 use crate::reads::ReadScheduler;
 use crate::stage::Context;
 
@@ -58,6 +59,11 @@ impl Senders {
             }
             Err(error) => report_error(cx, &root, &error),
         }
+    }
+
+    /// Ends the transfers of checkpoints that the node has given up, and which keep their extents only for these transfers.
+    pub fn end_obsolete(&mut self, pages: &PageWriter) {
+        self.by_peer.retain(|_, sender| pages.has_root_file(&sender.reads.root));
     }
 
     pub fn on_read(&mut self, cx: &mut Context, read_id: u64, bytes: &[u8]) {

@@ -100,7 +100,7 @@ impl Connections {
                 && let Some(conn) = self.conn_at(slot)
             {
                 self.counters.disconnects_memory.add(1);
-                self.disconnect(doors, conn, "--memory is used up, and its long read keeps old data in memory", net);
+                self.disconnect(doors, conn, "--memory or --disk is used up, and its long read keeps old data", net);
             }
         }
     }
