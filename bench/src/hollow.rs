@@ -35,9 +35,15 @@ pub struct Args {
     /// Offset added to every port number.
     #[arg(long, default_value_t = 0)]
     port_offset: u16,
-    /// Run only the node with this id. Used internally for the child processes.
-    #[arg(long, hide = true)]
+    /// Run only the node with this id. Node 1 is the leader.
+    #[arg(long)]
     node: Option<u8>,
+    /// That node's address for clients.
+    #[arg(long, requires = "node")]
+    listen: Option<SocketAddr>,
+    /// The leader's address for its followers.
+    #[arg(long, requires = "node")]
+    leader: Option<SocketAddr>,
 }
 
 impl Args {
@@ -120,14 +126,15 @@ fn serve(args: &Args, node: u8) -> Result<()> {
     let bind = |address: SocketAddr| TcpListener::bind(address).with_context(|| format!("cannot bind {address}"));
     let dir = Arc::new(DataDir::open(&args.dir(node))?);
     FileDisk::new(dir.clone()).create(log::FILE, log::FILE_BYTES)?;
-    let mut listeners = vec![(native::LISTENER, bind(args.address(NATIVE_PORT, node))?)];
+    let leader_address = args.leader.unwrap_or(args.address(PEER_PORT, LEADER));
+    let mut listeners = vec![(native::LISTENER, bind(args.listen.unwrap_or(args.address(NATIVE_PORT, node)))?)];
     if node == LEADER {
-        listeners.push((Listener::PEERS, bind(args.address(PEER_PORT, node))?));
+        listeners.push((Listener::PEERS, bind(leader_address)?));
     }
     let waker = LoopWaker::new()?;
     let setup = LoopSetup { listeners, dir: Some(dir), ..LoopSetup::new(waker) };
     let ready_file = args.dir(node).join("ready");
-    let stage_group = node::Node::new(node, args.address(PEER_PORT, LEADER), ready_file);
+    let stage_group = node::Node::new(node, leader_address, ready_file);
     runtime::run(Runtime::IoUring, setup, stage_group)?;
     Ok(())
 }

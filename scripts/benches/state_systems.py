@@ -1,4 +1,4 @@
-"""The servers that `scripts/bench state` measures: how they start, end and show that they are ready."""
+"""The servers that `scripts/bench memory` measures: how they start, end and show that they are ready."""
 
 import base64
 import http.client

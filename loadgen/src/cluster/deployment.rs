@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Read;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
@@ -27,6 +28,8 @@ pub struct Deployment {
     /// Each node with the first of its ports.
     nodes: Vec<(Process, SocketAddr)>,
     certificates: Option<TempDir>,
+    /// The time from the start of the processes until all accepted writes.
+    pub startup_time: Duration,
 }
 
 fn random_hex() -> Result<String> {
@@ -86,12 +89,13 @@ impl Deployment {
             let exports =
                 String::from_iter(env.iter().map(|(name, value)| format!("export {name}={}\n", quote(value))));
             anyhow::Ok(Script {
-                prelude: exports + PRELUDE,
+                prelude: format!("{exports}{PRELUDE}\n{}", system.functions),
                 start: system.start.clone(),
                 is_leader: system.is_leader.clone(),
             })
         });
-        let mut deployment = Deployment { system: system.clone(), nodes: Vec::new(), certificates };
+        let mut deployment =
+            Deployment { system: system.clone(), nodes: Vec::new(), certificates, startup_time: Duration::ZERO };
         for ((_, host, address), script) in places.into_iter().zip(scripts) {
             deployment.nodes.push((Process::start(host.clone(), script?)?, address));
         }
@@ -107,6 +111,10 @@ impl Deployment {
         };
         let nodes: Option<_> = (1..).zip(&self.nodes).map(to_node).collect();
         nodes.with_context(|| format!("{} has no port for {}", self.system.name, protocol.name()))
+    }
+
+    pub fn processes(&self) -> Vec<Process> {
+        self.nodes.iter().map(|(process, _)| process.clone()).collect()
     }
 
     pub fn add_certificates(&self, credentials: &mut Credentials) {

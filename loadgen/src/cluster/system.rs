@@ -23,6 +23,8 @@ pub struct System {
     pub program: PathBuf,
     pub install: Option<String>,
     pub start: String,
+    #[serde(default)]
+    pub functions: String,
     pub version: Option<String>,
     pub is_leader: Option<String>,
     #[serde(default)]

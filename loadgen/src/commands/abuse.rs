@@ -6,7 +6,7 @@ mod servers;
 mod traffic;
 mod verdict;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
@@ -18,6 +18,7 @@ use serde::Serialize;
 use servers::ServerMonitor;
 use verdict::Findings;
 
+use super::measure::{Outcome, save_results};
 use crate::hosts::inventory::HostArgs;
 use crate::load::observer::RunObserver;
 use crate::load::pool::{consul, etcd, native, zk};
@@ -40,6 +41,24 @@ const SECS_MAX: u64 = 3600;
     mut_arg("reads", |reads| reads.default_value("50"))
 )]
 pub struct AbuseArgs {
+    #[command(flatten)]
+    attack: AttackArgs,
+    #[command(flatten)]
+    pub target: TargetArgs,
+    #[command(flatten)]
+    pub load: LoadArgs,
+    #[command(flatten)]
+    pub hosts: HostArgs,
+    /// Write result.json, histogram logs, percentiles and the time series to this new directory
+    #[arg(long, value_name = "DIR")]
+    pub results: Option<PathBuf>,
+    /// Print one JSON object instead of a table
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(clap::Parser, Clone, Debug)]
+pub struct AttackArgs {
     /// The kind of attack
     #[arg(long, value_enum)]
     pub kind: AbuseKind,
@@ -64,19 +83,6 @@ pub struct AbuseArgs {
     /// Allow servers on other hosts. Pass it only if they are yours and have no other users
     #[arg(long)]
     pub allow_remote: bool,
-
-    #[command(flatten)]
-    pub target: TargetArgs,
-    #[command(flatten)]
-    pub load: LoadArgs,
-    #[command(flatten)]
-    pub hosts: HostArgs,
-    /// Write result.json, histogram logs, percentiles and the time series to this new directory
-    #[arg(long, value_name = "DIR")]
-    pub results: Option<PathBuf>,
-    /// Print one JSON object instead of a table
-    #[arg(long)]
-    pub json: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
@@ -119,7 +125,7 @@ struct Scenario {
 }
 
 impl Scenario {
-    fn from_args(args: &AbuseArgs) -> Result<Scenario> {
+    fn from_args(args: &AttackArgs, target: &TargetArgs, load: &LoadArgs) -> Result<Scenario> {
         let (connections, dial_rate) = args.kind.defaults();
         let (connections, dial_rate) = (args.attack_conns.unwrap_or(connections), args.dial_rate.unwrap_or(dial_rate));
         if connections == 0 || connections > CONNECTIONS_MAX {
@@ -128,7 +134,7 @@ impl Scenario {
         if !(0.1..=DIAL_RATE_MAX).contains(&dial_rate) {
             bail!("--dial-rate {dial_rate} is not between 0.1 and {DIAL_RATE_MAX}");
         }
-        let mut load = args.load.clone();
+        let mut load = load.clone();
         if !load.phases.is_empty() || load.rate <= 0.0 {
             bail!(
                 "well-behaved clients need a single --rate, because the run has its own phases: before, during and after the abuse"
@@ -141,7 +147,7 @@ impl Scenario {
         load.phases = [args.baseline_secs, load.secs, args.settle_secs, args.baseline_secs]
             .map(|secs| Phase { secs, rate })
             .into();
-        let plan = run::choose_servers(Plan::from_args(&args.target, &load)?)?;
+        let plan = run::choose_servers(Plan::from_args(target, &load)?)?;
         if plan.job.is_some() || plan.default_fault.is_some() {
             bail!("this workload is scripted; choose a plain read/write workload");
         }
@@ -222,8 +228,19 @@ impl AttackScheduler {
 }
 
 pub fn run_command(args: &AbuseArgs) -> Result<Exit, Failure> {
-    let scenario = Scenario::from_args(args).or_exit(Exit::Usage)?;
-    if let Some(dir) = &args.results {
+    let Outcome { json, text, exit } = measure(&args.attack, &args.target, &args.load, args.results.as_deref())?;
+    super::print_result(args.json, &json, &text);
+    Ok(exit)
+}
+
+pub fn measure(
+    args: &AttackArgs,
+    target: &TargetArgs,
+    load: &LoadArgs,
+    dir: Option<&Path>,
+) -> Result<Outcome, Failure> {
+    let scenario = Scenario::from_args(args, target, load).or_exit(Exit::Usage)?;
+    if let Some(dir) = dir {
         results::prepare_dir(dir).or_exit(Exit::Usage)?;
     }
     let plan = &scenario.plan;
@@ -231,7 +248,7 @@ pub fn run_command(args: &AbuseArgs) -> Result<Exit, Failure> {
     let mut scheduler = AttackScheduler {
         config: Some(scenario.config.clone()),
         attack_start_second,
-        attack_stop_second: attack_start_second + args.load.secs,
+        attack_stop_second: attack_start_second + load.secs,
         attack: None,
         stats: None,
         monitor: ServerMonitor::new(plan),
@@ -243,11 +260,7 @@ pub fn run_command(args: &AbuseArgs) -> Result<Exit, Failure> {
     let findings = Findings::new(&scenario, &measurement, stats, scheduler.monitor.report());
     let mut json = output::run_json(plan, &measurement, None);
     json["abuse"] = findings.to_json(&scenario);
-    if super::measure::save_results(args.results.as_deref(), |dir| results::write(dir, plan, &measurement, &json))
-        .is_some()
-    {
-        return Ok(Exit::Partial);
-    }
-    super::print_result(args.json, &json, &findings.to_text(&scenario, &json));
-    Ok(findings.exit_code())
+    let save_error = save_results(dir, |dir| results::write(dir, plan, &measurement, &json));
+    let exit = if save_error.is_some() { Exit::Partial } else { findings.exit_code() };
+    Ok(Outcome { text: findings.to_text(&scenario, &json), json, exit })
 }

@@ -78,7 +78,7 @@ pub struct RunArgs {
 
 /// The flags of one load in a suite file. A later flag overrides an earlier one.
 #[derive(Parser)]
-#[command(no_binary_name = true, args_override_self = true, disable_help_flag = true)]
+#[command(args_override_self = true, disable_help_flag = true)]
 pub struct LoadLine {
     #[arg(long)]
     target: Option<Protocol>,
@@ -88,12 +88,17 @@ pub struct LoadLine {
     measure: MeasureArgs,
 }
 
+/// Parses flags from a suite file.
+pub fn parse_flags<T: Parser>(flags: &str) -> Result<T> {
+    let words = shlex::split(flags).with_context(|| format!("{flags:?} has an unclosed quote"))?;
+    T::try_parse_from([String::new()].into_iter().chain(words)).map_err(|error| {
+        anyhow!("{}", error.to_string().trim_start_matches("error: ").split("\n\nUsage").next().unwrap_or_default())
+    })
+}
+
 impl LoadLine {
     pub fn parse_for(protocol: Protocol, flags: &str) -> Result<(TargetArgs, MeasureArgs)> {
-        let words = shlex::split(flags).with_context(|| format!("{flags:?} has an unclosed quote"))?;
-        let LoadLine { target, credentials, mut measure } = LoadLine::try_parse_from(words).map_err(|error| {
-            anyhow!("{}", error.to_string().trim_start_matches("error: ").split("\n\nUsage").next().unwrap_or_default())
-        })?;
+        let LoadLine { target, credentials, mut measure } = parse_flags(flags)?;
         let target = target.or(Some(protocol));
         if let Some(prefix) =
             measure.load.prefix.as_mut().filter(|prefix| target == Some(Protocol::Zk) && !prefix.starts_with('/'))

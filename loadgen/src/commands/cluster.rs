@@ -38,14 +38,15 @@ pub fn attach(target: &TargetArgs, inventory: &Inventory, cluster: Option<&Deplo
 /// Starts a system with empty data, and warms it up.
 pub fn start(system: &System, inventory: &Inventory) -> Result<Deployment, Failure> {
     check_interrupt()?;
-    let cluster = Deployment::start(system, inventory).or_exit(Exit::CannotConnect)?;
-    let result = prepare(&cluster, inventory);
+    let mut cluster = Deployment::start(system, inventory).or_exit(Exit::CannotConnect)?;
+    let result = prepare(&cluster, inventory).map(|time| cluster.startup_time = time);
     check_interrupt()?;
     // A node that could not bind its port has exited, although another program may answer there.
     cluster.check_running().and(result).map(|()| cluster).or_exit(Exit::CannotConnect)
 }
 
-fn prepare(cluster: &Deployment, inventory: &Inventory) -> Result<()> {
+/// Returns how long the cluster took to serve.
+fn prepare(cluster: &Deployment, inventory: &Inventory) -> Result<Duration> {
     let System { name, protocol, flags, warmup_secs, .. } = &cluster.system;
     let (depth, reads) =
         (if *protocol == Protocol::Consul { 1 } else { 32 }, if protocol.has_reads() { 50 } else { 0 });
@@ -65,11 +66,12 @@ fn prepare(cluster: &Deployment, inventory: &Inventory) -> Result<()> {
             plan.servers,
             last_lines(&cluster.logs()[0])
         );
-        std::thread::sleep(Duration::from_millis(100));
+        std::thread::sleep((start.elapsed() / 10).clamp(Duration::from_millis(5), Duration::from_millis(200)));
     }
+    let startup_time = start.elapsed();
     if *warmup_secs > 0 {
         let plan = run::choose_servers(Plan { secs: *warmup_secs, ..plan })?;
         run::run(&plan, None, &mut NoopObserver).with_context(|| format!("cannot warm up {name}"))?;
     }
-    Ok(())
+    Ok(startup_time)
 }

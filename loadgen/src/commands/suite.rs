@@ -10,6 +10,8 @@ use anyhow::{Context, Result, anyhow, ensure};
 use file::{Suite, Variant, Workload};
 use serde_json::json;
 
+use super::abuse;
+use super::args::parse_flags;
 use super::cluster::{self, check_interrupt};
 use super::folder::{ResultsDir, write_text};
 use super::measure::{Outcome, measure};
@@ -17,7 +19,7 @@ use crate::cluster::deployment::Deployment;
 use crate::cluster::system::System;
 use crate::hosts::inventory::{HostArgs, Inventory};
 use crate::hosts::{in_parallel, quote};
-use crate::load::fault::run_shell;
+use crate::load::fault::{run_on_servers, run_shell};
 use crate::results::output::format_cells;
 use crate::results::{self, report};
 use crate::types::{Exit, Failure, OrExit};
@@ -102,6 +104,17 @@ pub fn run_command(args: &SuiteArgs) -> Result<Exit, Failure> {
     Ok(runner.exit.or_worse(exit))
 }
 
+/// The largest number that a script prints on any node.
+fn read_figure(name: &str, script: &str, cluster: &Deployment) -> Result<f64> {
+    run_on_servers(name, script, &cluster.processes())?.iter().try_fold(f64::MIN, |max, text| {
+        Ok(max.max(
+            text.trim()
+                .parse()
+                .with_context(|| format!("the script of {name} printed {text:?}, which is no number"))?,
+        ))
+    })
+}
+
 struct Runner<'a> {
     args: &'a SuiteArgs,
     suite: &'a Suite,
@@ -140,6 +153,7 @@ impl Runner<'_> {
             if round > self.rounds_of(workload) || !self.args.selects_row(&name) || dir.join("result.json").exists() {
                 continue;
             }
+            let is_new = reusable_cluster.is_none() || workload.new_cluster;
             let cluster = match reusable_cluster.take().filter(|_| !workload.new_cluster) {
                 Some(cluster) => cluster,
                 None => {
@@ -152,7 +166,7 @@ impl Runner<'_> {
             self.folder.add_version(&system.name, &cluster).or_exit(Exit::Partial)?;
             _ = fs::remove_dir_all(&dir);
             results::prepare_dir(&dir).or_exit(Exit::Partial)?;
-            let result = self.run_workload(workload, variant, &cluster, &dir);
+            let result = self.run_workload(workload, variant, &cluster, is_new, &dir);
             check_interrupt().inspect_err(|_| _ = fs::remove_dir_all(&dir))?;
             let label = format!("{name}, {}, round {round}", system.name);
             let is_healthy = self.save(&label, result, &cluster, &dir).or_exit(Exit::Partial)?;
@@ -167,13 +181,18 @@ impl Runner<'_> {
         workload: &Workload,
         variant: &Variant,
         cluster: &Deployment,
+        is_new_cluster: bool,
         dir: &Path,
     ) -> Result<Outcome> {
         let run = |flags: &str, results: Option<&Path>| {
-            let (target, args) =
-                self.suite.load(&cluster.system, &flags.replace("{run}", &quote(&dir.to_string_lossy())))?;
-            measure(&cluster::attach(&target, &self.inventory, Some(cluster))?, &args, results)
-                .map_err(|failure| failure.error)
+            let flags = format!("{} {}", variant.flags, flags.replace("{run}", &quote(&dir.to_string_lossy())));
+            let (target, args) = self.suite.load(&cluster.system, &flags)?;
+            let target = cluster::attach(&target, &self.inventory, Some(cluster))?;
+            match workload.abuse.as_ref().filter(|_| results.is_some()) {
+                Some(attack) => abuse::measure(&parse_flags(attack)?, &target, &args.load, results),
+                None => measure(&target, &args, results),
+            }
+            .map_err(|failure| failure.error)
         };
         let mut flags = workload.flags.clone();
         if let Some(rate) = &workload.rate {
@@ -189,7 +208,12 @@ impl Runner<'_> {
                 (rate.fraction * throughput.context("the source of the rate has no throughput")?).ceil()
             );
         }
-        workload.before.iter().try_for_each(|flags| run(flags, None).map(drop))?;
+        for step in self.suite.prepare.iter().filter(|_| is_new_cluster).chain(&workload.before) {
+            match step.strip_prefix('@') {
+                Some(script) => _ = run_on_servers("a preparing script", script, &cluster.processes())?,
+                None => _ = run(step, None)?,
+            }
+        }
         let loads =
             Vec::from_iter([(&flags, Some(dir))].into_iter().chain(workload.beside.iter().map(|flags| (flags, None))));
         let mut outcomes = in_parallel(&loads, |(flags, results)| run(flags, *results)).into_iter();
@@ -198,6 +222,10 @@ impl Runner<'_> {
             let other = other.with_context(|| format!("load {number} of `beside`"))?;
             outcome.json[format!("beside-{number}")] = other.json;
             outcome.exit = outcome.exit.or_worse(other.exit);
+        }
+        outcome.json["startup_ms"] = json!(cluster.startup_time.as_millis() as u64);
+        for (name, script) in &workload.figures {
+            outcome.json[name] = json!(read_figure(name, script, cluster)?);
         }
         Ok(outcome)
     }

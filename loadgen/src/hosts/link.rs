@@ -20,6 +20,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// After this long without a line, the other side counts as dead.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
+/// A longer line ends the connection.
+const LINE_BYTES_MAX: u64 = 64 << 20;
+
 type Writer = Arc<Mutex<Box<dyn Write + Send>>>;
 
 pub struct Link {
@@ -51,7 +54,10 @@ impl Link {
         let has_ended = Arc::new(AtomicBool::new(false));
         let end_flag = has_ended.clone();
         thread::spawn(move || {
-            for line in BufReader::new(reader).lines().map_while(Result::ok) {
+            let mut reader = BufReader::new(reader);
+            while let Some(Ok(line)) = reader.by_ref().take(LINE_BYTES_MAX).lines().next()
+                && line.len() < LINE_BYTES_MAX as usize
+            {
                 // Heartbeats must not fill the pipe of an idle link.
                 _ = if line.is_empty() { sender.try_send(line).is_ok() } else { sender.send(line).is_ok() };
             }

@@ -61,7 +61,7 @@ impl Process {
     /// Runs a script with the server's variables, and returns its output.
     pub fn run(&self, script: &str) -> Result<String> {
         let prelude = self.script.as_ref().map_or("", |script| &script.prelude);
-        self.host.call(Request::Run(format!("{prelude}\n{script}")))
+        self.host.call(Request::Run(format!("PID={}\n{prelude}\n{script}", self.pid())))
     }
 
     pub fn signal(&self, signal: Signal) -> Result<()> {

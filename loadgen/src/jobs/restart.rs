@@ -27,7 +27,7 @@ pub fn run(plan: &Plan) -> Result<JobResult, RunError> {
     let log_bytes: u64 =
         fill_result.servers.iter().map(|(_, before, after)| after.disk_write_bytes - before.disk_write_bytes).sum();
     if let Some(command) = &plan.snapshot_cmd {
-        fault::run_shell("--snapshot-cmd", command, None).map_err(RunError::local)?;
+        fault::run_command("--snapshot-cmd", command, &plan.processes).map_err(RunError::local)?;
     }
     // A failure means that the process has already exited.
     plan.processes.iter().for_each(|process| _ = process.signal(Signal::KILL));
@@ -36,10 +36,7 @@ pub fn run(plan: &Plan) -> Result<JobResult, RunError> {
 
     let clock = Clock::start();
     let (command, processes) = (plan.restart_cmd.clone(), plan.processes.clone());
-    let restart = std::thread::spawn(move || match command {
-        Some(command) => fault::run_shell("--restart-cmd", &command, None),
-        None => processes.iter().try_for_each(|process| process.restart()),
-    });
+    let restart = std::thread::spawn(move || fault::restart(command.as_deref(), &processes, None));
     let probe_plan = Plan { keys: 1, ..plan.clone() };
     let (mut first_read_at, mut first_write_at, mut attempts) = (0, 0, 0u64);
     while clock.now() < RESTART_TIMEOUT && (first_read_at == 0 || first_write_at == 0) {

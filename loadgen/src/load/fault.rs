@@ -13,6 +13,7 @@ use serde::Serialize;
 
 use crate::cluster::leader::{Node, find_leader};
 use crate::hosts::agent::Request;
+use crate::hosts::{Process, in_parallel};
 use crate::load::probe;
 use crate::load::shared::stop_flag;
 use crate::plan::{Fault, Plan};
@@ -54,7 +55,7 @@ pub fn inject(fault: &Fault, plan: &Plan, at_s: f64) -> Result<FaultReport> {
 fn apply_fault(fault: &Fault, plan: &Plan) -> Result<FaultReport> {
     let mut report = FaultReport { kind: "command".into(), ..FaultReport::default() };
     if let Some(command) = &fault.command {
-        run_shell("--fault-cmd", command, None)?;
+        run_command("--fault-cmd", command, &plan.processes)?;
         return Ok(report);
     }
     let fault_kind = fault.kind.expect("a fault has a kind or a command");
@@ -105,6 +106,33 @@ pub fn run_shell(flag: &str, command: &str, node: Option<u64>) -> Result<()> {
     Ok(())
 }
 
+/// Runs `command` on this machine. If it begins with `@`, runs the rest in the directory of each of these servers instead.
+pub fn run_command(flag: &str, command: &str, servers: &[Process]) -> Result<()> {
+    match command.strip_prefix('@') {
+        Some(script) => run_on_servers(flag, script, servers).map(drop),
+        None => run_shell(flag, command, None),
+    }
+}
+
+/// Returns the script's output on each server.
+pub fn run_on_servers(what: &str, script: &str, servers: &[Process]) -> Result<Vec<String>> {
+    let are_started = !servers.is_empty() && servers.iter().all(|server| server.script.is_some());
+    ensure!(are_started, "{what}: `@` needs servers that loadgen has started; use --system or a suite");
+    in_parallel(servers, |server| server.run(script).with_context(|| format!("{what} has failed")))
+        .into_iter()
+        .collect()
+}
+
+/// Starts killed servers again. A command with `@` only prepares that, and any other command must start them itself.
+pub fn restart(command: Option<&str>, servers: &[Process], node: Option<u64>) -> Result<()> {
+    match command {
+        Some(command) if !command.starts_with('@') => return run_shell("--restart-cmd", command, node),
+        Some(command) => run_command("--restart-cmd", command, servers)?,
+        None => {}
+    }
+    servers.iter().try_for_each(Process::restart)
+}
+
 fn send_signal(node: &Node, signal: Signal) -> Result<()> {
     node.process()?.signal(signal)
 }
@@ -149,10 +177,7 @@ fn partition(node: &Node, nodes: &[Node], secs: f64) -> Result<()> {
 
 /// Starts a killed node again, with the user's command if there is one.
 pub fn start_node(plan: &Plan, node: &Node) -> Result<()> {
-    match &plan.restart_cmd {
-        Some(command) => run_shell("--restart-cmd", command, Some(node.id)),
-        None => node.process()?.restart(),
-    }
+    restart(plan.restart_cmd.as_deref(), node.process.as_slice(), Some(node.id))
 }
 
 /// Waits for a node's process to exit, restarts the node, and waits until it serves reads.

@@ -39,6 +39,7 @@ fn mistakes_in_a_suite_are_named() {
         ("\"null\"", "\"nul\"", 2, ["no system \"nul\"", "zookeeper"]),
         ("system = \"a", "system = \"b", 2, ["s.toml", "no system \"b\""]),
         ("name = \"txn", "name = \"../txn", 2, ["../txn", "letters"]),
+        ("name = \"txn\"", "abuse = '--kind rude', name = \"txn\"", 2, ["workload \"txn\"", "rude"]),
         ("least", "leest", 2, ["line 6", "leest"]),
         ("base", "start = 'echo no licence', base", 3, ["node 1 of a on localhost has exited", "no licence"]),
     ] {
@@ -56,4 +57,21 @@ fn a_killed_loadgen_leaves_no_server_and_no_data() {
     wait_until("the server runs", is_up);
     loadgen.0.kill().unwrap();
     wait_until("everything is gone", || !is_up() && fs::read_dir(&dir).unwrap().count() == 0);
+}
+
+#[test]
+fn scripts_run_on_each_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let suite = r#"title = "Test"
+rounds = 1
+flags = "--secs 1 --warmup 0"
+prepare = ["@note 7"]
+systems = [{ name = "null", nodes = 2, functions = "note() { printf $1 >>notes; }" }]
+workloads = [
+  { name = "a", flags = "--fault-at 0 --fault-cmd '@note 8'" },
+  { name = "b", before = ["@note $NODE"], figures = { notes = "kill -0 $PID; cat notes" } },
+]
+targets = [{ what = "notes", workload = "b", figure = "notes", system = "null" }]"#;
+    fs::write(dir.path().join("s.toml"), suite).unwrap();
+    assert_output(&loadgen_in(dir.path(), "suite s.toml --results out --first-port 25760"), 0, &["782"]);
 }

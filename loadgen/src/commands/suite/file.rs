@@ -1,6 +1,6 @@
 //! Reads a suite file, and finds its mistakes before anything is started. `loadgen/suites/README.md` describes the format.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
@@ -8,7 +8,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::cluster::system::{Catalogue, NODES_MAX, System};
-use crate::commands::args::{LoadLine, MeasureArgs};
+use crate::commands::abuse::AttackArgs;
+use crate::commands::args::{LoadLine, MeasureArgs, parse_flags};
 use crate::hosts::inventory::read_toml;
 use crate::plan::args::TargetArgs;
 use crate::plan::{Plan, workload};
@@ -23,6 +24,8 @@ pub struct Suite {
     pub rounds: usize,
     #[serde(default)]
     pub flags: String,
+    #[serde(default)]
+    pub prepare: Vec<String>,
     #[serde(rename = "systems")]
     system_tables: Vec<toml::Table>,
     #[serde(skip)]
@@ -53,6 +56,9 @@ pub struct Workload {
     #[serde(default)]
     pub beside: Vec<String>,
     pub rate: Option<RelativeRate>,
+    pub abuse: Option<String>,
+    #[serde(default)]
+    pub figures: BTreeMap<String, String>,
 }
 
 /// A fraction of the throughput in the first round of another workload.
@@ -72,6 +78,7 @@ pub struct Variant {
     pub nodes: Option<u16>,
     pub rtt_ms: f64,
     pub loss_percent: f64,
+    pub flags: String,
 }
 
 impl Variant {
@@ -136,7 +143,7 @@ impl Suite {
         let row_names = Vec::from_iter(self.rows().map(|(name, _)| name));
         let rows = check_names("workload", row_names.iter())?;
         ensure!(self.rounds > 0, "rounds must be at least 1");
-        for Variant { name, nodes, rtt_ms, loss_percent } in &self.variants {
+        for Variant { name, nodes, rtt_ms, loss_percent, .. } in &self.variants {
             let is_valid = nodes.is_none_or(|count| (1..=NODES_MAX).contains(&count)) && *rtt_ms >= 0.0;
             ensure!(
                 is_valid && (0.0..100.0).contains(loss_percent),
@@ -157,9 +164,12 @@ impl Suite {
                     );
                 }
                 let flags = workload.flags.clone() + workload.rate.as_ref().map_or("", |_| " --rate 1");
-                for flags in workload.before.iter().chain(&workload.beside).chain([&flags]) {
-                    self.check_flags(system, flags).with_context(context)?;
+                let steps = self.prepare.iter().chain(&workload.before).filter(|step| !step.starts_with('@'));
+                for flags in steps.chain(&workload.beside).chain([&flags]) {
+                    let check = |variant: &Variant| self.check_flags(system, &format!("{} {flags}", variant.flags));
+                    self.variants.iter().try_for_each(check).with_context(context)?;
                 }
+                workload.abuse.as_deref().map(parse_flags::<AttackArgs>).transpose().with_context(context)?;
             }
         }
         for target in &self.targets {

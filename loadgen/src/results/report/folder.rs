@@ -191,7 +191,7 @@ impl Run {
     }
 
     pub fn metric(&self, name: &str) -> Option<f64> {
-        name.split('/').try_fold(&self.result, |value, part| value.get(part))?.as_f64()
+        self.result.pointer(&format!("/{name}"))?.as_f64()
     }
 }
 

@@ -1,4 +1,4 @@
-//! Builds the charts for the results of `scripts/bench state`, which writes one `*.cell.json` per system and state size.
+//! Builds the charts for the results of release 0.3.0 that have one `*.cell.json` per system and state size.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -12,8 +12,7 @@ use crate::results::report::folder::{list_dir, read_json};
 use crate::results::report::plot::{Line, LineStyle};
 use crate::results::report::tables::format_number;
 
-/// A run is flagged if other processes used more than this fraction of a core. The tables of `scripts/bench state` use the same
-/// limit.
+/// A run is flagged if other processes used more than this fraction of a core.
 const OTHER_CORES_MAX: f64 = 0.2;
 
 /// The result of one run at full load, which is one point of a chart.
