@@ -156,6 +156,9 @@ impl Script<'_> {
     fn fill_beside_full_disk(&mut self) -> Result<()> {
         let (follower, has_limit) = (self.follower()?, self.rng.chance(0.5));
         let page_bytes = |script: &Self| script.process(follower).core.order.volume().page_bytes.read();
+        // Stop the growth first, because the counter omits the extents of the last turn.
+        self.world.machines[follower].page_limit = Some(1);
+        self.sleep(200)?;
         let limit = page_bytes(self) + self.rng.between(1, self.value_bytes * u64::from(self.key_count));
         self.world.machines[follower].page_limit = has_limit.then_some(limit);
         self.world.machines[follower].disk.options.are_pages_full = !has_limit;
