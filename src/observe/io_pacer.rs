@@ -46,6 +46,8 @@ pub struct IoPacer {
     busy_until: Counter,
     /// The total growth of the log.
     pub log_bytes: Counter,
+    /// The total size of the files that this process has begun to fill.
+    pub created_bytes: std::sync::atomic::AtomicU64,
     last_active_at: [AtomicU64; TASK_NAMES.len()],
 }
 

@@ -27,7 +27,7 @@ const PROBE_FILE: &str = "probe";
 /// The name of the *spare*: a removed checkpoint root file that is kept, so that the next root file can overwrite it. It
 /// reserves disk space for that root, in case other programs fill the file system.
 const SPARE_FILE: &str = "spare";
-/// An empty file with reserved space, which becomes the first page file.
+/// An empty file with reserved space, which becomes the next page file.
 const SPARE_PAGES_FILE: &str = "spare-pages";
 
 /// A removed file is truncated in steps of this size, with a pause after each. On a file system that trims freed blocks (ext4 with
@@ -286,10 +286,27 @@ impl DataDir {
     }
 
     /// Reserves space after the end of the page files, so that a checkpoint of that size succeeds on a full file system.
-    pub fn reserve_pages(&self, bytes: u64) -> io::Result<()> {
+    /// A page file never grows beyond `file_bytes`, so the rest of the space goes to the next one.
+    pub fn reserve_pages(&self, bytes: u64, file_bytes: u64) -> io::Result<()> {
         let page_files = (0..).map(|number| self.path_of(ports::File::Pages(number))).take_while(|path| path.exists());
-        let file = private_options().open(page_files.last().unwrap_or_else(|| self.path.join(SPARE_PAGES_FILE)))?;
-        Ok(rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, file.metadata()?.len(), bytes)?)
+        let mut rest = bytes;
+        for path in page_files.last().into_iter().chain([self.path.join(SPARE_PAGES_FILE)]) {
+            let file = private_options().open(path)?;
+            let len = file.metadata()?.len();
+            if let part @ 1.. = rest.min(file_bytes.saturating_sub(len)) {
+                rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, len, part)?;
+                rest -= part;
+            }
+            if rest == 0 {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn has_temp_file(&self) -> bool {
+        let mut files = fs::read_dir(&self.path).into_iter().flatten().flatten();
+        files.any(|file| file.file_name().to_string_lossy().ends_with(TEMP_SUFFIX))
     }
 
     fn temp_path(&self, file: ports::File) -> PathBuf {
@@ -304,6 +321,7 @@ impl DataDir {
         let (final_path, temp_path) = (self.path_of(file), self.temp_path(file));
         let temp_file = open_with_retry(private_options().truncate(true).custom_flags(libc::O_DIRECT), &temp_path)?;
         late_writes::lock_for_writing(&temp_file)?;
+        self.pacer().created_bytes.fetch_add(len, std::sync::atomic::Ordering::Relaxed);
         let write_time = fill.apply(&temp_file, len, &self.pacer())?;
         temp_file.sync_all()?;
         fs::rename(&temp_path, &final_path)?;
@@ -458,6 +476,17 @@ fn is_temporary(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_space_is_reserved_beyond_the_end_of_a_page_file() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let (dir, files) = (DataDir::open(temp_dir.path()).unwrap(), [0, 1].map(ports::File::Pages));
+        dir.create(files[0], 3 << 20).unwrap();
+        dir.reserve_pages(3 << 20, 4 << 20).unwrap();
+        dir.create(files[1], 0).unwrap();
+        let mib = |file| std::os::unix::fs::MetadataExt::blocks(&dir.path_of(file).metadata().unwrap()) >> 11;
+        assert_eq!(files.map(mib), [4, 2]);
+    }
 
     #[test]
     fn a_removed_file_loses_its_name_first_and_then_shrinks_in_steps() {

@@ -90,6 +90,8 @@ pub fn for_existing_directory(config: &Config, disk: &mut impl BlockingDisk) -> 
 
 /// Starts a thread that periodically updates the disk limit, the disk usage and the state size limits in `volume`.
 pub fn watch(config: &Config, dir: Arc<DataDir>, params: Params, volume: Arc<VolumeStats>) -> io::Result<()> {
+    let page_file_bytes =
+        params.extent_bytes() * u64::from(quorate_journal::pages::slots_per_file(params.extent_bytes()));
     let (configured_limit, mut reserved_at) = (config.disk_limit, None);
     let mut refresh = move || {
         // On failure, keep the previous measurement.
@@ -97,11 +99,14 @@ pub fn watch(config: &Config, dir: Arc<DataDir>, params: Params, volume: Arc<Vol
         let checkpoint_count = Some(volume.checkpoints.completed.read());
         let reserve_bytes = (limit / 32).min(CHECKPOINT_RESERVE_MAX);
         if let Some(limit) = configured_limit {
+            let created_bytes = volume.pacer.created_bytes.load(std::sync::atomic::Ordering::Relaxed);
+            // A segment that is being filled has not taken all its space yet.
+            let unfinished_bytes = if dir.has_temp_file() { params.segment_bytes } else { 0 };
             let other_bytes = allocated_bytes(dir.path()).saturating_sub(allocated_bytes_of(dir.path(), &["pages-"]));
-            let page_limit = DiskSpace::page_limit(limit, &params, other_bytes);
-            volume.page_limit.set(page_limit.saturating_sub(reserve_bytes).max(1));
+            let page_limit = DiskSpace::page_limit(limit, &params, other_bytes + unfinished_bytes);
+            volume.page_limit.set(page_limit.saturating_sub(reserve_bytes).max(1) + created_bytes);
         }
-        if reserved_at != checkpoint_count && dir.reserve_pages(reserve_bytes).is_ok() {
+        if reserved_at != checkpoint_count && dir.reserve_pages(reserve_bytes, page_file_bytes).is_ok() {
             reserved_at = checkpoint_count;
         }
         volume.disk_limit.set(limit);

@@ -284,7 +284,9 @@ impl PageWriter {
             }
             attempt.next_write_at = now.plus(attempt.idle_interval(self.extent_bytes).plus(pause));
             let page_limit = self.volume.page_limit.read();
-            let is_at_limit = page_limit > 0 && (self.slots.allocated_count() + 1) * self.extent_bytes > page_limit;
+            let created_bytes = self.volume.pacer.created_bytes.load(std::sync::atomic::Ordering::Relaxed);
+            let is_at_limit =
+                page_limit > 0 && (self.slots.allocated_count() + 1) * self.extent_bytes + created_bytes > page_limit;
             if is_at_limit && self.slots.must_grow() {
                 self.slots.refresh(&attempt.extents);
                 if self.slots.must_grow() {

@@ -77,7 +77,8 @@ pub struct VolumeStats {
     pub used_bytes: Counter,
     /// The size of the page files, without their known holes.
     pub page_bytes: Counter,
-    /// The space that `--disk` leaves for the page files, or 0 without that limit.
+    /// The space that `--disk` leaves for the page files plus `IoPacer::created_bytes`, or 0 without that limit. A new segment
+    /// thus counts before the directory is measured again.
     pub page_limit: Counter,
     /// 1 from a checkpoint that has run out of space until one succeeds.
     pub lacks_page_space: Counter,

@@ -134,7 +134,8 @@ fn the_page_files_keep_their_limit() {
     let mut harness = Harness::new();
     for index in 1..=9 {
         let (is_sealed, slot_count) = (index == 8, if index < 8 { 2 } else { 3 });
-        harness.pages.volume.page_limit.set(slot_count * EXTENT_BYTES);
+        harness.pages.volume.page_limit.set((index + slot_count) * EXTENT_BYTES);
+        harness.pages.volume.pacer.created_bytes.fetch_add(EXTENT_BYTES, std::sync::atomic::Ordering::Relaxed);
         harness.pages.begin(Nanos(0), Base { index: Index(index), ..Base::default() }, None, None);
         (0..3).for_each(|number| harness.pages.push(number, Block::from_slice(&[1; EXTENT_BYTES as usize])));
         harness.pages.finish(vec![0, 1, 2], Vec::new());
