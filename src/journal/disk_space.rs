@@ -69,8 +69,7 @@ impl DiskSpace {
         page_file_bytes(disk_limit, params) / 20 * 7
     }
 
-    /// Like `state_limit_for`, but without the room for deletions: a checkpoint after a large one may fail until the history is
-    /// compacted. Use this only for a configured limit, which an operator can raise.
+    /// Like `state_limit_for`, but without the room for deletions. Use this only if the file system has that room beyond the limit.
     pub fn dense_state_limit(disk_limit: u64, params: &Params) -> u64 {
         match disk_limit {
             DENSE_LIMIT_MIN.. => page_file_bytes(disk_limit, params) / 25 * 11,
@@ -78,9 +77,10 @@ impl DiskSpace {
         }
     }
 
-    /// Returns `params` with as many segments as fit beside a state of `state_bytes`.
+    /// Returns `params` with as many segments as fit beside a state of `state_bytes`. The margin is wide, because the log needs
+    /// several checkpoints to shrink, and the state may grow meanwhile.
     pub fn fit_log(disk_limit: u64, params: &Params, state_bytes: u64) -> Params {
-        let log_bytes = disk_limit.saturating_sub(state_bytes.saturating_mul(3)).max(disk_limit / LOG_MIN_DIVISOR);
+        let log_bytes = disk_limit.saturating_sub(state_bytes.saturating_mul(4)).max(disk_limit / LOG_MIN_DIVISOR);
         let file_count =
             (log_bytes / params.segment_bytes).max(SEGMENTS_MIN.into()).min(params.files_max().into()) as u32;
         let segments_max = params.segments_max.min(file_count);

@@ -163,8 +163,7 @@ impl Script<'_> {
         self.world.machines[follower].page_limit = has_limit.then_some(limit);
         self.world.machines[follower].disk.options.are_pages_full = !has_limit;
         self.fill()?;
-        if has_limit {
-            self.sleep(6_000)?; // Several checkpoints fail.
+        if has_limit && self.process(follower).core.order.volume().limit_overruns.read() == 0 {
             ensure!(page_bytes(self) <= limit, "47: the page files take {} of {limit} bytes", page_bytes(self));
         }
         self.world.machines[follower].page_limit = None;

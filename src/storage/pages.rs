@@ -33,6 +33,8 @@ const DISK_BYTES_PER_SEC: u64 = 256 << 20;
 const FREQUENT_BYTES_PER_SEC: u64 = 16 << 20;
 /// The same for any other checkpoint.
 const RARE_BYTES_PER_SEC: u64 = 128 << 20;
+/// After this many checkpoints in a row have failed at the disk limit, the next may exceed it. Only a checkpoint can then free space.
+const FAILURES_AT_LIMIT_MAX: u8 = 3;
 
 /// An operation on a page file or a root file.
 #[derive(Clone, Copy, Debug)]
@@ -75,6 +77,7 @@ pub struct PageWriter {
     pub is_stopping: bool,
     /// Whether a write has run out of space since the last root was sealed.
     pub is_disk_full: bool,
+    failures_at_limit: u8,
     pub outbox: Vec<StorageOut>,
     pub volume: Arc<VolumeStats>,
 }
@@ -138,6 +141,7 @@ impl PageWriter {
             attempt_id: 0,
             is_stopping: false,
             is_disk_full: false,
+            failures_at_limit: 0,
             outbox: Vec::new(),
             volume: Arc::default(),
         }
@@ -287,14 +291,11 @@ impl PageWriter {
             let created_bytes = self.volume.pacer.created_bytes.load(std::sync::atomic::Ordering::Relaxed);
             let is_at_limit =
                 page_limit > 0 && (self.slots.allocated_count() + 1) * self.extent_bytes + created_bytes > page_limit;
-            if is_at_limit && self.slots.must_grow() {
+            if is_at_limit && self.slots.must_grow() && self.failures_at_limit < FAILURES_AT_LIMIT_MAX {
                 self.slots.refresh(&attempt.extents);
                 if self.slots.must_grow() {
                     attempt.queue.clear();
-                    self.set_disk_full(true);
-                    self.fail(
-                        &"the data directory has reached its limit (if this repeats, delete data or raise --disk)",
-                    );
+                    self.fail_at_limit();
                     return now;
                 }
             }
@@ -401,8 +402,21 @@ impl PageWriter {
         }
     }
 
+    fn fail_at_limit(&mut self) {
+        self.failures_at_limit += 1;
+        self.set_disk_full(true);
+        if self.failures_at_limit < FAILURES_AT_LIMIT_MAX {
+            return self.fail(&"the data directory has reached its limit (--disk)");
+        }
+        self.volume.limit_overruns.add(1);
+        self.fail(&"no space can be freed, so the next checkpoint may exceed --disk; raise that limit");
+    }
+
     fn set_disk_full(&mut self, is_full: bool) {
         self.volume.lacks_page_space.set(is_full.into());
+        if !is_full {
+            self.failures_at_limit = 0;
+        }
         if std::mem::replace(&mut self.is_disk_full, is_full) != is_full {
             self.outbox.push(StorageOut::DiskFull(is_full));
         }

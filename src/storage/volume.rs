@@ -80,6 +80,8 @@ pub struct VolumeStats {
     /// The space that `--disk` leaves for the page files plus `IoPacer::created_bytes`, or 0 without that limit. A new segment
     /// thus counts before the directory is measured again.
     pub page_limit: Counter,
+    /// How often a checkpoint was allowed to exceed that limit.
+    pub limit_overruns: Counter,
     /// 1 from a checkpoint that has run out of space until one succeeds.
     pub lacks_page_space: Counter,
     /// The size in bytes of the largest state that fits within `disk_limit`.

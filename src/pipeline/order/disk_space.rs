@@ -46,7 +46,7 @@ impl SpaceMonitor {
 
     /// The size of the state for which the log leaves room. The page files stay large for a while after a deletion.
     fn planned_state_size(&self) -> u64 {
-        self.state_size.max(self.volume.page_bytes.read() / 8 * 3)
+        self.state_size.max(self.volume.page_bytes.read() / 32 * 9)
     }
 
     /// Whether the log is smaller than planned, because the page files are far larger than the state.

@@ -218,7 +218,7 @@ impl CheckpointIndex {
             extents.sort_unstable_by_key(|&(number, used_bytes)| (used_bytes, number));
             for (number, used_bytes) in extents.into_iter().filter(|(number, _)| !index_extents.contains(number)) {
                 let used_bytes = surviving_bytes(used_bytes);
-                if excess_bytes == 0 || used_bytes > extent_size / 4 * 3 {
+                if excess_bytes == 0 || used_bytes > extent_size / 6 * 5 {
                     break;
                 }
                 excess_bytes = excess_bytes.saturating_sub(extent_size - used_bytes);

@@ -191,6 +191,21 @@ fn checkpoint_stays_near_its_disk_limit() {
 }
 
 #[test]
+fn writes_during_a_checkpoint_do_not_defeat_the_cleaner() {
+    let mut node = filled_node(4_000, 1_000);
+    node.disk_limit = node.checkpoint.size_bytes() / 7 * 9;
+    for round in 0..4 {
+        let mut write_count = 4_000;
+        node.save_with(|node| {
+            overwrite_randomly(node, std::mem::take(&mut write_count), 4_000);
+            true
+        });
+        let bytes = node.checkpoint.size_bytes();
+        assert!(bytes < node.disk_limit / 9 * 10, "round {round}: {bytes} bytes");
+    }
+}
+
+#[test]
 fn prefetched_leaves_and_counts_need_no_blocking_reads() {
     let mut node = filled_node(5_000, 100);
     node.restart();

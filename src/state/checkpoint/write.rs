@@ -10,7 +10,7 @@
 
 mod plan;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
 use quorate_base::Block;
@@ -23,7 +23,7 @@ use super::manifest::{HistoryBlock, Manifest};
 use super::runs::RunWriter;
 use super::stream::Appender;
 use super::{CheckpointStart, CorruptionError, IndexedLeaf, PartId, ReadRequest, ReadTag, ReadTask, SummaryFn};
-use crate::table::{LeafImage, LeafRef, PREFETCH_KEYS_MAX};
+use crate::table::{LeafDecoder, LeafImage, LeafRef, PREFETCH_KEYS_MAX};
 use crate::{Table, history};
 
 /// A step ends once it has written this many leaves, or `LEAF_BYTES_PER_STEP` bytes.
@@ -88,6 +88,13 @@ pub struct CheckpointWriter {
     pending_moves: Vec<(IndexedLeaf, u64)>,
     /// Whether all of `pending_moves` were evicted at the last look, and no leaf has been loaded since.
     awaits_leaves: bool,
+    /// Whether this checkpoint exceeds its disk limit unless the cleaner frees extents.
+    is_space_tight: bool,
+    /// The leaves that the cleaner copies from the previous checkpoint, by offset, each with its `modified_index`.
+    leaf_copies: BTreeMap<u64, (IndexedLeaf, u64)>,
+    /// The reads for `leaf_copies` that have not started.
+    leaf_reads: Vec<ReadRequest>,
+    leaf_decoder: LeafDecoder,
     leaf_bytes: usize,
     blocks: VecDeque<(PartId, Arc<history::Block>, u64)>,
     /// The evicted history blocks that must move, as positions in `manifest.blocks`.
@@ -130,6 +137,7 @@ impl CheckpointWriter {
             index,
             stream: Appender::new(usage, manifest.next_extent),
             manifest,
+            is_space_tight: checkpoint.size_bytes() + changed_bytes > disk_limit,
             cleaner_pass: cleaner_pass.or_else(|| checkpoint.plan_cleaner_pass(disk_limit, changed_bytes)),
             blocks: blocks.into_iter().map(|(id, block)| (id, block, index)).collect(),
             ..CheckpointWriter::default()
@@ -138,7 +146,10 @@ impl CheckpointWriter {
 
     /// Whether `step` can do something without further input.
     pub fn has_work(&self) -> bool {
-        !matches!(self.phase, Phase::Collect | Phase::Pin) && !self.awaits_leaves && !self.awaits_block()
+        !matches!(self.phase, Phase::Collect | Phase::Pin)
+            && !self.awaits_leaves
+            && !self.awaits_block()
+            && self.leaf_copies.is_empty()
     }
 
     /// Does a bounded amount of work. Must not be called again after `Done`.
@@ -149,6 +160,7 @@ impl CheckpointWriter {
                 Phase::Retire(list, position) => self.retire_stale(list, position, checkpoint),
                 Phase::Replace => return self.retire_replaced(checkpoint),
                 Phase::Leaves if !self.leaves.is_empty() => self.write_leaves(checkpoint),
+                Phase::Leaves if !self.leaf_copies.is_empty() => {}
                 Phase::Leaves => return self.clean(checkpoint),
                 Phase::Blocks if self.awaits_block() => {}
                 Phase::Blocks => self.write_block(),
@@ -293,16 +305,26 @@ impl CheckpointWriter {
     }
 }
 
-/// Reads the evicted history blocks that must move, one at a time, from the previous checkpoint.
+/// Reads the superseded leaves and the evicted history blocks that must move from the previous checkpoint.
 impl ReadTask for CheckpointWriter {
     fn next_read(&mut self) -> Option<ReadRequest> {
+        if let Some(read) = self.leaf_reads.pop() {
+            return Some(read);
+        }
         let position = *self.block_moves.last().filter(|_| self.awaits_block() && !self.is_reading)?;
         self.is_reading = true;
         Some(ReadRequest::new(self.manifest.blocks[position].location, ReadTag::Block(position)))
     }
 
     fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError> {
-        let ReadTag::Block(position) = read.tag else { unreachable!("the writer reads only history blocks") };
+        let ReadTag::Block(position) = read.tag else {
+            let (leaf, modified_index) = self.leaf_copies.remove(&read.offset).expect("the leaf was requested");
+            // A damaged leaf stays where it is, because the next checkpoint replaces it.
+            if let Ok(image) = self.leaf_decoder.decode(leaf.leaf_ref, bytes) {
+                self.leaves.push_back((leaf.table_id(), image, modified_index));
+            }
+            return Ok(());
+        };
         let location = &mut self.manifest.blocks[position].location;
         location.verify_checksum(hash64(bytes))?;
         self.stream.usage.remove(*location);

@@ -130,11 +130,10 @@ fn extents_are_written_at_the_minimum_rate_or_as_the_log_demands() {
 }
 
 #[test]
-fn the_page_files_keep_their_limit() {
+fn the_page_files_exceed_their_limit_only_as_a_last_resort() {
     let mut harness = Harness::new();
-    for index in 1..=9 {
-        let (is_sealed, slot_count) = (index == 8, if index < 8 { 2 } else { 3 });
-        harness.pages.volume.page_limit.set((index + slot_count) * EXTENT_BYTES);
+    for (index, is_sealed, slot_count) in [(1, false, 2), (2, false, 2), (3, false, 2), (4, true, 3), (5, false, 3)] {
+        harness.pages.volume.page_limit.set((index + 2) * EXTENT_BYTES);
         harness.pages.volume.pacer.created_bytes.fetch_add(EXTENT_BYTES, std::sync::atomic::Ordering::Relaxed);
         harness.pages.begin(Nanos(0), Base { index: Index(index), ..Base::default() }, None, None);
         (0..3).for_each(|number| harness.pages.push(number, Block::from_slice(&[1; EXTENT_BYTES as usize])));

@@ -5,7 +5,7 @@ use std::ops::Bound;
 use super::{CheckpointWriter, Phase, WriteStep};
 use crate::checkpoint::index::Entry;
 use crate::checkpoint::runs::distinct_runs;
-use crate::checkpoint::{ChangedLeaves, CheckpointIndex, FoundLeaves, IndexedLeaf, Location};
+use crate::checkpoint::{ChangedLeaves, CheckpointIndex, FoundLeaves, IndexedLeaf, Location, ReadRequest, ReadTag};
 use crate::table::{PrefetchSet, SavedLeaf};
 
 /// Limits for one step: the index entries that are removed, and those that the cleaner visits. A step that reaches its limit takes
@@ -121,7 +121,7 @@ impl CheckpointWriter {
     }
 
     /// Queues the pinned leaves for writing. Skips those that changed after the checkpoint began, because the next checkpoint
-    /// writes them. Returns the evicted leaves, which the caller must load.
+    /// writes them, unless space is tight. Returns the evicted leaves, which the caller must load.
     pub fn on_pinned(&mut self, checkpoint: &CheckpointIndex, found: FoundLeaves) -> PrefetchSet {
         assert_eq!(
             std::mem::replace(&mut self.phase, Phase::Leaves),
@@ -135,6 +135,11 @@ impl CheckpointWriter {
                 // Skip evicted leaves in damaged extents. They need a repair, which could delay the checkpoint for too long.
                 SavedLeaf::Evicted(_) if !checkpoint.is_damaged(leaf.leaf_ref.location) => {
                     self.pending_moves.push((leaf, modified_index));
+                }
+                // Under random overwrites, nearly every victim extent has such a leaf, which would keep it in use.
+                SavedLeaf::Superseded if self.is_space_tight => {
+                    self.leaf_reads.push(ReadRequest::new(leaf.leaf_ref.location, ReadTag::Leaves(0, 0)));
+                    self.leaf_copies.insert(leaf.offset(), (leaf, modified_index));
                 }
                 SavedLeaf::Evicted(_) | SavedLeaf::Superseded => {}
             }
