@@ -182,7 +182,8 @@ impl Plan {
         }
         let can_restart = fault.restart_cmd.is_some() || !target_args.nodes.is_empty();
         let fault_kind = plan.fault.as_ref().and_then(|fault| fault.kind).or(plan.default_fault);
-        if fault_kind.is_some_and(FaultKind::needs_restart) && (plan.nodes.len() < 2 || !can_restart) {
+        let nodes_min = if fault_kind == Some(FaultKind::FollowerOutage) { 2 } else { 1 };
+        if fault_kind.is_some_and(FaultKind::needs_restart) && (plan.nodes.len() < nodes_min || !can_restart) {
             bail!("this fault needs --cluster with several nodes, and --restart-cmd");
         }
         if let (None, Some(fault_kind)) = (&plan.fault, plan.default_fault) {
