@@ -120,8 +120,8 @@ def writes():
     for number in ROUNDS:
         for system in ["quorate", "hollow"]:
             with start(system) as cluster:
-                for name, load in {"10000": open_loop(10_000), "50000": open_loop(50_000), "lone": LONE, "half": half}.items():
-                    emit(round=number, load=name, **cluster.run(load, SECONDS // 3 if name == "lone" else SECONDS, cluster.checkpoint))
+                for name, load in {"10000": open_loop(10_000), "50000": open_loop(50_000), "half": half}.items():
+                    emit(round=number, load=name, **cluster.run(load, action=cluster.checkpoint))
         with start("quorate") as cluster:
             emit(round=number, load="half-new", **cluster.run(half, action=cluster.checkpoint))
         if rivals := os.environ.get("RIVALS"):
@@ -137,6 +137,29 @@ def optimised():
                 emit(round=number, load="lone", **cluster.run(LONE, action=cluster.checkpoint))
         for line in subprocess.check_output([os.environ["RIVALS"], str(SECONDS)]).splitlines():
             emit(round=number, **json.loads(line))
+
+
+def gap():
+    """Splits the time of a lone write into the disk's and the CPU's. Writes a profile of each system to standard error."""
+    device = os.stat(tempfile.gettempdir()).st_dev
+    disk = lambda: list(map(int, Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()))
+
+    def profile():
+        pids = ",".join(str(node["pid"]) for node in cluster.nodes)
+        subprocess.run(f"""echo {system}; perf record -q -e cpu-clock -o perf -p {pids} -- sleep 3
+            for key in dso sym; do perf report -q -i perf --stdio --sort $key --percent-limit 0.7; done""",
+                       shell=True, stdout=sys.stderr, cwd=Path(cluster.file).parent)
+
+    for number in ROUNDS:
+        for name, system, flags in [("lone", "quorate", ""), ("small log", "quorate", "--disk=600M"), ("lone", "hollow", "")]:
+            with start(system, flags) as cluster:
+                before, row, after = disk(), cluster.run(LONE), disk()
+                writes, _, sectors, write_ms = (new - old for old, new in zip(before[4:8], after[4:8]))
+                ops = row["ops_per_s"] * SECONDS
+                emit(round=number, load=name, disk_write_us=1000 * write_ms / writes, disk_writes_per_op=writes / ops,
+                     disk_kib_per_op=sectors / 2 / ops, **row)
+                if number == 1 and not flags:
+                    cluster.run(LONE, 6, profile)
 
 
 def directory():
@@ -206,7 +229,7 @@ def hashes():
 
 def checkpoints():
     """Writes to all keys cause large checkpoints. Writes to few keys cause small ones."""
-    load = open_loop(10_000) + " --prefix=bulk/ --no-preload"
+    load = open_loop(10_000) + " --prefix=bulk/ --no-preload --conns=1 --depth=1024"
     with start("quorate") as cluster:
         cluster.fill(4_400_000, 1024)
         for number in ROUNDS:

@@ -16,11 +16,11 @@ def figure(file, key, load, system="quorate", summary=median):
     return summary(row[key] for row in FILES[file] if (row["load"], row["system"]) == (load, system))
 
 
-def against_rivals(what, key, load, wanted):
+def against_rivals(what, key, load, wanted, file="writes"):
     """If the hollow cluster misses the target, 1.2 times its figure meets it."""
-    rival = min(figure("writes", key, load, system) for system in RIVALS)
-    floor = figure("writes", key, load, "hollow") / rival
-    return what, wanted, figure("writes", key, load) / rival, floor
+    rival = min(figure(file, key, load, system) for system in RIVALS)
+    floor = figure(file, key, load, "hollow") / rival
+    return what, wanted, figure(file, key, load) / rival, floor
 
 
 def targets():
@@ -29,8 +29,8 @@ def targets():
     for load, age in [("half-new", "new"), ("half", "warm")]:
         ratio = figure("writes", P999, load) / figure("writes", P999, "half", "hollow")
         yield f"p99.9 at half of the highest rate over the hollow cluster's, {age}", 2, ratio
-    yield against_rivals("lone write p50 over the better rival's", P50, "lone", 0.6)
-    yield "lone write p50 over the hollow cluster's", 1.1, figure("writes", P50, "lone") / figure("writes", P50, "lone", "hollow")
+    yield against_rivals("lone write p50 over the better rival's", P50, "lone", 0.6, "writes-earlier")
+    yield "lone write p50 over the hollow cluster's", 1.1, figure("writes-earlier", P50, "lone") / figure("writes-earlier", P50, "lone", "hollow")
     yield "the same with early checkpoints", 1.1, figure("lone", P50, "now") / figure("lone", P50, "now", "hollow")
     ours, hollow, aeron = (figure("optimised", P50, "lone", system) for system in ["quorate", "hollow", "aeron-yield"])
     yield "the same in the optimised build, with early recycling", 1.1, ours / hollow
@@ -76,7 +76,7 @@ for load in sorted({row["load"] for row in FILES["causes"]}):
     rows = [(name, 100 * count / counts.total(), slowest(name)) for name, count in counts.most_common()]
     text += table(f"Writes above the p99: {load}", ["cause", "share, %", "slowest, ms"], rows)
 for name, rows in FILES.items():
-    columns = "load system round ops_per_s p50_us p99_us p999_us stolen_percent errors nodes_with_checkpoint request_s ready_s"
+    columns = "load system round ops_per_s p50_us p99_us p999_us stolen_percent errors nodes_with_checkpoint request_s ready_s disk_write_us disk_kib_per_op"
     columns = [column for column in columns.split() if any(column in row for row in rows)]
     rows = sorted(rows, key=lambda row: (row["load"], row["system"]))
     text += table(f"Every round: {name}", columns, [[row.get(column) for column in columns] for row in rows])
