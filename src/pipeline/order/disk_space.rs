@@ -45,6 +45,7 @@ impl SpaceMonitor {
     }
 
     /// The size of the state for which the log leaves room. The page files stay large for a while after a deletion.
+    /// `DiskSpace::fit_log` leaves four times this size, which is an eighth more than those files take.
     fn planned_state_size(&self) -> u64 {
         self.state_size.max(self.volume.page_bytes.read() / 32 * 9)
     }
