@@ -1,12 +1,15 @@
 //! `loadgen agent`: serves the requests of one loadgen on its standard input.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::Ordering;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -16,6 +19,9 @@ use super::procfs::{self, MachineStats};
 
 /// Kills the script's process group when the agent's end of the pipe closes, even if the agent was killed.
 const WATCHDOG: &str = "exec 3<&0 </dev/null; (read -r _ <&3; kill -KILL 0) & exec 3<&-";
+/// The limits for a script of `Request::Run`. With more output, it gets SIGPIPE.
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(1800);
+const OUTPUT_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Serialize, Deserialize)]
 pub enum Request {
@@ -50,7 +56,8 @@ pub struct Agent {
 }
 
 impl Agent {
-    pub fn handle(&mut self, request: Request) -> Result<Value> {
+    /// `is_abandoned` returns whether the sender of the request has gone.
+    pub fn handle(&mut self, request: Request, is_abandoned: impl FnMut() -> bool) -> Result<Value> {
         Ok(match request {
             Request::Facts => json!(Facts {
                 dir: std::env::current_dir()?.display().to_string(),
@@ -75,12 +82,7 @@ impl Agent {
                 kill_process(target, signal).with_context(|| format!("cannot signal process {pid}"))?;
                 Value::Null
             }
-            Request::Run(script) => {
-                let output = Command::new("sh").args(["-c", &script]).output()?;
-                let errors = last_lines(&String::from_utf8_lossy(&output.stderr));
-                ensure!(output.status.success(), "{errors} ({})", output.status);
-                json!(String::from_utf8_lossy(&output.stdout).trim())
-            }
+            Request::Run(script) => json!(run(&script, is_abandoned)?),
             Request::Spawn(script) => {
                 let mut command = Command::new("sh");
                 command.args(["-c", &format!("{WATCHDOG}\n{script}")]).process_group(0).stdin(Stdio::piped());
@@ -95,7 +97,35 @@ impl Agent {
     }
 }
 
-/// A child is reaped only here, so its pid cannot have been reused.
+fn run(script: &str, mut is_abandoned: impl FnMut() -> bool) -> Result<String> {
+    let mut command = Command::new("sh");
+    command.args(["-c", script]).process_group(0).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let (mut child, start) = (command.spawn()?, Instant::now());
+    let readers = [read_output(child.stdout.take().expect("piped")), read_output(child.stderr.take().expect("piped"))];
+    while !readers.iter().all(JoinHandle::is_finished) || child.try_wait()?.is_none() {
+        if is_abandoned() || start.elapsed() > SCRIPT_TIMEOUT {
+            stop(child);
+            bail!(
+                "the script was killed after {} s; it must end, and so must all that shares its output",
+                start.elapsed().as_secs()
+            );
+        }
+        thread::sleep(Duration::from_millis(2));
+    }
+    let (status, [output, errors]) = (child.wait()?, readers.map(|reader| reader.join().unwrap_or_default()));
+    ensure!(status.success(), "{} ({status})", last_lines(&errors));
+    Ok(output.trim().into())
+}
+
+fn read_output(pipe: impl Read + Send + 'static) -> JoinHandle<String> {
+    thread::spawn(move || {
+        let mut bytes = Vec::new();
+        _ = pipe.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes);
+        String::from_utf8_lossy(&bytes).into()
+    })
+}
+
+/// The child must not have been reaped, so that its pid cannot have been reused.
 fn stop(mut child: Child) {
     _ = (kill_process_group(Pid::from_child(&child), Signal::KILL), child.wait());
 }
@@ -103,7 +133,8 @@ fn stop(mut child: Child) {
 pub fn serve() {
     let (mut link, mut agent) = (Link::new(io::stdin(), io::stdout()).greet(), Agent::default());
     while let Ok(request) = link.receive() {
-        link.send(&agent.handle(request).map_err(|error| format!("{error:#}")));
+        let response = agent.handle(request, || link.is_interrupted() || link.has_ended.load(Ordering::Relaxed));
+        link.send(&response.map_err(|error| format!("{error:#}")));
     }
     agent.children.into_values().for_each(stop);
 }

@@ -106,7 +106,7 @@ impl Host {
 
     pub fn call<T: DeserializeOwned>(&self, request: Request) -> Result<T> {
         let response = match &self.agent {
-            None => Agent::default().handle(request),
+            None => Agent::default().handle(request, || false),
             Some(agent) => {
                 let mut agent = agent.lock().expect("not poisoned");
                 agent.send(&request);

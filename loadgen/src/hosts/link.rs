@@ -151,6 +151,7 @@ impl Link {
 
     fn next_line(&mut self) -> Result<String> {
         ensure!(self.writer.is_some(), "the connection was lost earlier");
+        self.last_polled_line_at = None;
         match self.lines.recv_timeout(SILENCE_MAX) {
             Ok(line) => Ok(line),
             Err(RecvTimeoutError::Timeout) => {

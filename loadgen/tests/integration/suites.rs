@@ -60,6 +60,18 @@ fn a_killed_loadgen_leaves_no_server_and_no_data() {
 }
 
 #[test]
+fn a_killed_loadgen_leaves_no_script() {
+    let (dir, is_up) = (tempfile::tempdir().unwrap(), || TcpStream::connect("127.0.0.1:25771").is_ok());
+    let script = r#"prepare = ['@timeout --foreground 200 "$PROGRAM" null --protocol zk --listen 127.0.0.1:25771']"#;
+    fs::write(dir.path().join("s.toml"), format!("{SUITE}{script}")).unwrap();
+    let args = "suite s.toml --results out --first-port 25770".split(' ');
+    let mut loadgen = Process::spawn(Command::new(LOADGEN).current_dir(&dir).args(args));
+    wait_until("the script runs", is_up);
+    loadgen.0.kill().unwrap();
+    wait_until("the script has ended", || !is_up());
+}
+
+#[test]
 fn scripts_run_on_each_node() {
     let dir = tempfile::tempdir().unwrap();
     let suite = r#"title = "Test"
