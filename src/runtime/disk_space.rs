@@ -103,7 +103,9 @@ pub fn watch(config: &Config, dir: Arc<DataDir>, params: Params, volume: Arc<Vol
             // A segment that is being filled has not taken all its space yet.
             let unfinished_bytes = if dir.has_temp_file() { params.segment_bytes } else { 0 };
             let other_bytes = allocated_bytes(dir.path()).saturating_sub(allocated_bytes_of(dir.path(), &["pages-"]));
-            let page_limit = DiskSpace::page_limit(limit, &params, other_bytes + unfinished_bytes);
+            // The next root files are written after the last extent.
+            let root_bytes = limit / 256;
+            let page_limit = DiskSpace::page_limit(limit, &params, other_bytes + unfinished_bytes + root_bytes);
             volume.page_limit.set(page_limit.saturating_sub(reserve_bytes).max(1) + created_bytes);
         }
         if reserved_at != checkpoint_count && dir.reserve_pages(reserve_bytes, page_file_bytes).is_ok() {

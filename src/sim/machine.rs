@@ -125,6 +125,8 @@ pub struct Machine {
     pub disk: VirtualDisk,
     /// Set while a script narrows the space for the page files.
     pub page_limit: Option<u64>,
+    /// The same for the state.
+    pub state_limit: Option<u64>,
     pub process: Option<Process>,
     /// A counter that increases whenever a process starts or ends. Events that carry an older value are dropped.
     pub boot: u64,

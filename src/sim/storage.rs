@@ -72,7 +72,7 @@ impl World {
         let (Some(disk_limit), Some(process)) = (self.swarm.disk_limit, &machine.process) else { return };
         let volume = process.core.order.volume();
         volume.disk_limit.set(disk_limit);
-        volume.state_limit.set(disk_limit / 5 * 2);
+        volume.state_limit.set(machine.state_limit.unwrap_or(disk_limit / 5 * 2));
         volume.used_bytes.set(machine.disk.allocated_bytes());
         volume.page_limit.set(machine.page_limit.unwrap_or(disk_limit));
         if self.swarm.checkpoints.memory_budget == MEMORY_BUDGET {
@@ -121,6 +121,7 @@ impl Script<'_> {
             0 if has_peers => self.transfer_from_damaged_members()?,
             1 if has_peers => self.fill_beside_full_disk()?,
             2 => self.fill_and_delete_consul_keys().and_then(|()| self.fill())?,
+            3 if has_peers => self.transfer_to_tight_disk(is_large)?,
             _ => self.fill()?,
         }
         for _ in 0..self.rng.between(1, 3) {
@@ -163,7 +164,8 @@ impl Script<'_> {
         self.world.machines[follower].page_limit = has_limit.then_some(limit);
         self.world.machines[follower].disk.options.are_pages_full = !has_limit;
         self.fill()?;
-        if has_limit && self.process(follower).core.order.volume().limit_overruns.read() == 0 {
+        if has_limit {
+            self.sleep(6_000)?; // Several checkpoints fail.
             ensure!(page_bytes(self) <= limit, "47: the page files take {} of {limit} bytes", page_bytes(self));
         }
         self.world.machines[follower].page_limit = None;

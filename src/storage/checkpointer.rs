@@ -107,9 +107,7 @@ impl Checkpointer {
     /// Starts writing the state at `base`. `is_allowed` is false if a transfer or a load has begun since the request.
     pub fn on_begun(&mut self, cx: &mut Context, base: Base, start: CheckpointStart, is_allowed: bool) {
         self.is_beginning = false;
-        // The rest of the page files is reserved for receiving a peer's state or rewriting the whole state.
-        let capacity = (cx.config.volume.state_max() / 6).saturating_mul(7);
-        let writer = CheckpointWriter::begin(&mut self.index, start, base.index.0, capacity);
+        let writer = CheckpointWriter::begin(&mut self.index, start, base.index.0, cx.config.volume.checkpoint_max());
         if !is_allowed || base.index <= self.schedule.newest_index {
             self.schedule.is_requested = true;
             return writer.abandon(&mut self.index);

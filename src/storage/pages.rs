@@ -33,8 +33,9 @@ const DISK_BYTES_PER_SEC: u64 = 256 << 20;
 const FREQUENT_BYTES_PER_SEC: u64 = 16 << 20;
 /// The same for any other checkpoint.
 const RARE_BYTES_PER_SEC: u64 = 128 << 20;
-/// After this many checkpoints in a row have failed at the disk limit, the next may exceed it. Only a checkpoint can then free space.
-const FAILURES_AT_LIMIT_MAX: u8 = 3;
+/// At the disk limit, a checkpoint waits this long for the slots of older checkpoints. It then fails.
+const SPACE_TIMEOUT: Nanos = Nanos(3_000_000_000);
+const SPACE_POLL_INTERVAL: Nanos = Nanos(50_000_000);
 
 /// An operation on a page file or a root file.
 #[derive(Clone, Copy, Debug)]
@@ -76,8 +77,7 @@ pub struct PageWriter {
     /// Set at shutdown, so that extents are written at full speed.
     pub is_stopping: bool,
     /// Whether a write has run out of space since the last root was sealed.
-    pub is_disk_full: bool,
-    failures_at_limit: u8,
+    is_disk_full: bool,
     pub outbox: Vec<StorageOut>,
     pub volume: Arc<VolumeStats>,
 }
@@ -97,6 +97,13 @@ struct Attempt {
     extents: Vec<Extent>,
     durable_count: usize,
     phase: Phase,
+    /// Set while the next extent would exceed the disk limit.
+    space_wait: Option<SpaceWait>,
+}
+
+struct SpaceWait {
+    poll_at: Nanos,
+    deadline: Nanos,
 }
 
 enum Phase {
@@ -141,7 +148,6 @@ impl PageWriter {
             attempt_id: 0,
             is_stopping: false,
             is_disk_full: false,
-            failures_at_limit: 0,
             outbox: Vec::new(),
             volume: Arc::default(),
         }
@@ -157,9 +163,18 @@ impl PageWriter {
 
     /// Begins the checkpoint at `base`. Without a `plan`, it is written at full speed and does not slow down the log.
     pub fn begin(&mut self, now: Nanos, base: Base, parent: Option<Arc<Root>>, plan: Option<Plan>) {
-        let (queue, extents, phase) = (VecDeque::new(), Vec::new(), Phase::Extents);
-        let attempt =
-            Attempt { base, parent, plan, next_write_at: now, due_bytes: 0, queue, extents, durable_count: 0, phase };
+        let attempt = Attempt {
+            base,
+            parent,
+            plan,
+            next_write_at: now,
+            due_bytes: 0,
+            queue: VecDeque::new(),
+            extents: Vec::new(),
+            durable_count: 0,
+            phase: Phase::Extents,
+            space_wait: None,
+        };
         assert!(self.attempt.replace(attempt).is_none(), "two checkpoints are written at once");
         self.attempt_id += 1;
         self.slots.refresh(&[]);
@@ -286,19 +301,12 @@ impl PageWriter {
             if pause > Nanos(0) && self.slots.busy.len() as u64 > due_count / BACKLOG_PER_WRITE {
                 break;
             }
-            attempt.next_write_at = now.plus(attempt.idle_interval(self.extent_bytes).plus(pause));
-            let page_limit = self.volume.page_limit.read();
-            let created_bytes = self.volume.pacer.created_bytes.load(std::sync::atomic::Ordering::Relaxed);
-            let is_at_limit =
-                page_limit > 0 && (self.slots.allocated_count() + 1) * self.extent_bytes + created_bytes > page_limit;
-            if is_at_limit && self.slots.must_grow() && self.failures_at_limit < FAILURES_AT_LIMIT_MAX {
-                self.slots.refresh(&attempt.extents);
-                if self.slots.must_grow() {
-                    attempt.queue.clear();
-                    self.fail_at_limit();
-                    return now;
-                }
+            if self.slots.must_grow() && !self.volume.fits_pages((self.slots.allocated_count() + 1) * self.extent_bytes)
+            {
+                return self.wait_for_space(now);
             }
+            attempt.space_wait = None;
+            attempt.next_write_at = now.plus(attempt.idle_interval(self.extent_bytes).plus(pause));
             let (file, offset) = locate(self.slots.next_free(), self.extent_bytes);
             if !self.page_files.contains(&file) {
                 self.is_changing_file = true;
@@ -311,6 +319,26 @@ impl PageWriter {
             disk.push(Op::Write(Step::Extent(self.attempt_id, extent)), file, Request::Write { offset, block });
         }
         Nanos::MAX
+    }
+
+    /// Looks for freed slots. If there are none, asks the node to give up its older checkpoints.
+    fn wait_for_space(&mut self, now: Nanos) -> Nanos {
+        let attempt = self.attempt.as_mut().expect("an extent is queued");
+        let wait = attempt.space_wait.get_or_insert(SpaceWait { poll_at: now, deadline: now.plus(SPACE_TIMEOUT) });
+        if now < wait.poll_at {
+            return wait.poll_at;
+        }
+        wait.poll_at = now.plus(SPACE_POLL_INTERVAL);
+        self.slots.refresh(&attempt.extents);
+        if self.slots.must_grow() {
+            if now >= wait.deadline || self.is_stopping {
+                attempt.queue.clear();
+                self.fail(&"the data directory has reached its limit (if this repeats, delete data or raise --disk)");
+                self.set_disk_full(true);
+            }
+            self.volume.lacks_page_space.set(1);
+        }
+        now
     }
 
     /// The root makes the checkpoint valid, so it must not be written before all extents are durable.
@@ -402,21 +430,8 @@ impl PageWriter {
         }
     }
 
-    fn fail_at_limit(&mut self) {
-        self.failures_at_limit += 1;
-        self.set_disk_full(true);
-        if self.failures_at_limit < FAILURES_AT_LIMIT_MAX {
-            return self.fail(&"the data directory has reached its limit (--disk)");
-        }
-        self.volume.limit_overruns.add(1);
-        self.fail(&"no space can be freed, so the next checkpoint may exceed --disk; raise that limit");
-    }
-
     fn set_disk_full(&mut self, is_full: bool) {
         self.volume.lacks_page_space.set(is_full.into());
-        if !is_full {
-            self.failures_at_limit = 0;
-        }
         if std::mem::replace(&mut self.is_disk_full, is_full) != is_full {
             self.outbox.push(StorageOut::DiskFull(is_full));
         }

@@ -275,7 +275,7 @@ impl Storage {
         }
         let mut deadline = self.poll_load();
         let (cx, checkpointer) = (&mut self.cx, &mut self.checkpointer);
-        if cx.pages.is_disk_full {
+        if cx.pages.volume.lacks_page_space.read() > 0 {
             self.senders.end_obsolete(&cx.pages);
         }
         deadline = deadline.min(self.senders.poll(cx));

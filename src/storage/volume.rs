@@ -80,9 +80,7 @@ pub struct VolumeStats {
     /// The space that `--disk` leaves for the page files plus `IoPacer::created_bytes`, or 0 without that limit. A new segment
     /// thus counts before the directory is measured again.
     pub page_limit: Counter,
-    /// How often a checkpoint was allowed to exceed that limit.
-    pub limit_overruns: Counter,
-    /// 1 from a checkpoint that has run out of space until one succeeds.
+    /// 1 from the moment that a checkpoint lacks space until one succeeds. The node gives up its older checkpoints meanwhile.
     pub lacks_page_space: Counter,
     /// The size in bytes of the largest state that fits within `disk_limit`.
     pub state_limit: Counter,
@@ -168,6 +166,18 @@ impl VolumeStats {
     /// The size in bytes that the state may grow to.
     pub fn state_max(&self) -> u64 {
         self.state_limit.read().max(self.sole_voter_state_limit.read() * self.is_sole_voter.read())
+    }
+
+    /// Whether `--disk` lets the page files grow to `bytes`.
+    pub(crate) fn fits_pages(&self, bytes: u64) -> bool {
+        let limit = self.page_limit.read();
+        limit == 0 || bytes + self.pacer.created_bytes.load(Ordering::Relaxed) <= limit
+    }
+
+    /// The size that a checkpoint should keep, with its garbage. The rest of the page files is reserved for receiving a peer's
+    /// state or rewriting the whole state.
+    pub(crate) fn checkpoint_max(&self) -> u64 {
+        (self.state_max() / 6).saturating_mul(7)
     }
 
     /// See `LeafReader::repair`.

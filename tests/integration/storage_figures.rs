@@ -228,3 +228,32 @@ fn long_reads_end_at_the_disk_limit() {
     }
     assert!(server.log().contains("its long read keeps old data"), "{}", server.log());
 }
+
+/// Between two checkpoints, the writes change most leaves of a nearly full disk. One member misses some of them.
+#[test]
+#[ignore = "manual: needs an optimised server"]
+fn nearly_full_disks_survive_random_overwrites() {
+    const KEY_COUNT: u32 = 1_100_000;
+    let cluster = Cluster::start_with(quorate(&[]), &["--disk", "3000000000"]);
+    let (mut client, nodes, mut rng) = (cluster.node(cluster.leader()).client(), cluster.nodes(), Rng::new(1));
+    write_batches(&mut client, KEY_COUNT, 290);
+    let mut peak_mb = 0;
+    for batch_count in [500, 1_500, 4_000, 1_000] {
+        let (follower, leader) = (cluster.follower(), cluster.node(cluster.leader()));
+        let mut client = leader.client();
+        cluster.kill(&[follower]);
+        for batch in 0..batch_count + 3_000 {
+            if batch == batch_count {
+                recycle_log(&leader);
+                cluster.restart_with(follower, &[]);
+            }
+            let keys = (0..100).map(|_| rng.below(KEY_COUNT.into()) as u32);
+            _ = client.batch(&Vec::from_iter(keys.map(|key| put_op(key.to_be_bytes(), value(key, 290)))));
+            peak_mb = nodes.iter().map(directory_mb).fold(peak_mb, u64::max);
+        }
+        wait_for_ok("writes resume", || client.put(b"probe", b""));
+        cluster.nodes().iter().for_each(|node| _ = make_checkpoint(&cluster.node(cluster.leader()), node));
+    }
+    println!("{}", json!({ "disk": cluster.node(1).status()["disk"], "peak_directory_mb": peak_mb }));
+    assert!(peak_mb <= 1_000);
+}

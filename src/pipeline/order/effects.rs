@@ -177,7 +177,7 @@ impl Order {
         let (lagging_floor, transfer_floor) = self.snapshots.compaction_floors(&self.limits);
         self.replica.set_retention_floors(lagging_floor, transfer_floor);
         // When space runs out, retain nothing for lagging members. They must fetch a snapshot instead.
-        let lacks_space = self.disk_space.is_log_full || self.disk_space.lacks_checkpoint_space;
+        let lacks_space = self.disk_space.is_log_full || self.disk_space.volume.lacks_page_space.read() > 0;
         let OrderLimits { retained_batches, retained_bytes, .. } = self.limits;
         let retained_bytes = retained_bytes.min(RETAINED_BYTES_MAX);
         let retained_batches = if lacks_space || self.reclaimer.is_active || self.disk_space.ceded_segments > 0 {

@@ -157,6 +157,27 @@ impl Script<'_> {
         self.await_repairs()
     }
 
+    /// Invariant 47: a member fetches the whole state if it has no room for the garbage that a delta leaves.
+    pub(super) fn transfer_to_tight_disk(&mut self, is_large: bool) -> Result<()> {
+        self.fill()?;
+        self.recycle_logs()?;
+        let node = self.follower()?;
+        let checkpoint_bytes = self.process(node).core.order.volume().checkpoints.used_bytes.read();
+        self.world.kill(node, false);
+        self.world.machines[node].should_run = false;
+        self.world.machines[node].state_limit = Some(checkpoint_bytes / 7 * 6);
+        (0..self.key_count.min(64)).step_by(2).try_for_each(|key| self.put(key))?;
+        self.recycle_logs()?;
+        self.world.machines[node].should_run = true;
+        self.world.start_after(node, Nanos(0));
+        self.await_applied()?;
+        self.world.machines[node].state_limit = None;
+        // A small delta is complete before its first extents are durable.
+        let is_whole = self.received_bytes() >= self.value_bytes * u64::from(self.key_count);
+        ensure!(is_whole || !is_large, "47: node {node} has added a delta to a checkpoint at its limit");
+        self.check_keys(None)
+    }
+
     /// Invariant 45: a key without an intact copy affects no other key.
     pub(super) fn lose_key(&mut self) -> Result<()> {
         let key = self.random_key();

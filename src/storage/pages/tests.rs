@@ -10,12 +10,13 @@ struct Harness {
     pages: PageWriter,
     queue: DiskQueue,
     disk: TestDisk,
+    now: Nanos,
 }
 
 impl Harness {
     fn new() -> Harness {
         let pages = PageWriter::new(CLUSTER, EXTENT_BYTES, PageFiles::default());
-        Harness { pages, queue: DiskQueue::default(), disk: TestDisk::default() }
+        Harness { pages, queue: DiskQueue::default(), disk: TestDisk::default(), now: Nanos(0) }
     }
 
     /// Starts a checkpoint without extents, whose root has a manifest of this size.
@@ -26,7 +27,7 @@ impl Harness {
     }
 
     fn poll(&mut self) -> Nanos {
-        let deadline = self.pages.poll(Nanos(0), &mut self.queue);
+        let deadline = self.pages.poll(self.now, &mut self.queue);
         self.queue.submit(&mut self.disk);
         deadline
     }
@@ -130,15 +131,36 @@ fn extents_are_written_at_the_minimum_rate_or_as_the_log_demands() {
 }
 
 #[test]
-fn the_page_files_exceed_their_limit_only_as_a_last_resort() {
+fn the_page_files_keep_their_limit() {
     let mut harness = Harness::new();
-    for (index, is_sealed, slot_count) in [(1, false, 2), (2, false, 2), (3, false, 2), (4, true, 3), (5, false, 3)] {
-        harness.pages.volume.page_limit.set((index + 2) * EXTENT_BYTES);
+    for index in 1..=9 {
+        let (is_sealed, slot_count) = (index == 8, if index < 8 { 2 } else { 3 });
+        harness.pages.volume.page_limit.set((index + slot_count) * EXTENT_BYTES);
         harness.pages.volume.pacer.created_bytes.fetch_add(EXTENT_BYTES, std::sync::atomic::Ordering::Relaxed);
         harness.pages.begin(Nanos(0), Base { index: Index(index), ..Base::default() }, None, None);
         (0..3).for_each(|number| harness.pages.push(number, Block::from_slice(&[1; EXTENT_BYTES as usize])));
         harness.pages.finish(vec![0, 1, 2], Vec::new());
+        if !is_sealed {
+            assert_eq!(harness.settle(), None, "the checkpoint waits for space first");
+            harness.now = harness.now.plus(SPACE_TIMEOUT);
+        }
         assert_eq!((harness.settle(), harness.pages.slots.allocated_count()), (Some(is_sealed), slot_count));
         assert_eq!(harness.pages.volume.lacks_page_space.read(), u64::from(!is_sealed));
     }
+}
+
+#[test]
+fn a_checkpoint_at_the_limit_continues_when_an_older_one_is_removed() {
+    let mut harness = Harness::new();
+    harness.pages.volume.page_limit.set(EXTENT_BYTES);
+    for (index, outcome) in [(1, Some(true)), (2, None)] {
+        harness.pages.begin(Nanos(0), Base { index: Index(index), ..Base::default() }, None, None);
+        harness.pages.push(0, Block::from_slice(&[1; EXTENT_BYTES as usize]));
+        harness.pages.finish(vec![0], Vec::new());
+        assert_eq!(harness.settle(), outcome);
+        harness.pages.root_files.keep(Index(1));
+    }
+    assert_eq!((harness.pages.volume.lacks_page_space.read(), harness.pages.is_disk_full), (1, false));
+    harness.pages.remove_root(Index(1));
+    assert_eq!(harness.settle(), Some(true));
 }

@@ -150,7 +150,7 @@ fn a_full_disk_ends_the_transfer_of_a_removed_checkpoint() {
     harness.order.0.send(StorageIn::SendDeltaPart { to: quorate_base::NodeId(2), root, since: Index(0), part: 0 });
     harness.order.0.send(StorageIn::RemoveRoot(Index(7)));
     for is_full in [false, true] {
-        harness.storage.cx.pages.is_disk_full = is_full;
+        harness.storage.cx.pages.volume.lacks_page_space.set(is_full.into());
         harness.settle();
         assert_eq!(old_root.upgrade().is_none(), is_full);
     }

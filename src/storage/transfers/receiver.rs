@@ -32,6 +32,8 @@ struct Transfer {
     delta: DeltaReceiver,
     /// Reads the local checkpoint, if the delta builds on one.
     reads: Option<ReadScheduler>,
+    /// See `delta_limit`.
+    bytes_max: u64,
     is_complete: bool,
     last_part_at: Nanos,
     span: Span,
@@ -54,6 +56,16 @@ impl Transfer {
         }
         Ok(self.is_complete.then_some(ReceiveEvent::Received))
     }
+}
+
+/// The bytes that a delta may add to the local checkpoint. A delta is not cleaned, so the leaves that it replaces stay as garbage.
+/// With too much of that, no later checkpoint would fit.
+fn delta_limit(local_bytes: u64, checkpoint_max: u64) -> u64 {
+    // The disk has shrunk, and the whole state would not fit beside the local checkpoint.
+    if local_bytes / 8 * 7 > checkpoint_max {
+        return u64::MAX;
+    }
+    checkpoint_max.saturating_add(checkpoint_max / 32).saturating_sub(local_bytes)
 }
 
 impl Receiver {
@@ -109,6 +121,12 @@ impl Receiver {
             }
         }
         let Some(transfer) = self.transfer.as_mut().filter(|transfer| !transfer.is_complete) else { return Nanos::MAX };
+        if cx.pages.written_bytes() > transfer.bytes_max {
+            tracing::info!(parent: &transfer.span, "the changes would take too much disk space; requesting the whole state");
+            self.needs_full_state = true;
+            self.fail(cx);
+            return Nanos::MAX;
+        }
         transfer.reads.iter_mut().for_each(|reads| reads.start_reads(&mut transfer.delta, &mut cx.reads));
         if !transfer.delta.is_starved() {
             return if transfer.has_work(cx) { cx.now } else { Nanos::MAX };
@@ -133,7 +151,10 @@ impl Receiver {
         let (reads, span) =
             (parent.clone().map(ReadScheduler::new), tracing::error_span!("transfer", index = %base.index));
         tracing::info!(parent: &span, %since, "receiving the changes of the state from a peer");
-        self.transfer = Some(Transfer { delta, reads, is_complete: false, last_part_at: cx.now, span });
+        let bytes_max = parent
+            .as_ref()
+            .map_or(u64::MAX, |local| delta_limit(local.total_bytes(), cx.config.volume.checkpoint_max()));
+        self.transfer = Some(Transfer { delta, reads, bytes_max, is_complete: false, last_part_at: cx.now, span });
         cx.pages.begin(cx.now, base, parent, None);
         self.report(cx, ReceiveEvent::NeedsChangesSince(since));
     }
