@@ -39,6 +39,7 @@ pub struct Checkpointer {
     pub has_lost_leaves: bool,
     /// The last `DirtyLimit` that was sent to the apply stage.
     dirty_limit: u64,
+    last_step_at: Nanos,
 }
 
 struct ActiveCheckpoint {
@@ -161,7 +162,8 @@ impl Checkpointer {
             None => checkpointer.index.is_merging() && (needs_index || !is_deferred),
         };
         for _ in 0..self.steps_per_turn(cx) {
-            if has_work(self, cx) {
+            if has_work(self, cx) && self.next_step_at(cx) <= cx.now {
+                self.last_step_at = cx.now;
                 self.step(cx);
             }
         }
@@ -170,7 +172,7 @@ impl Checkpointer {
         }
         self.update_dirty_limit(cx, can_begin);
         if has_work(self, cx) {
-            return cx.now;
+            return self.next_step_at(cx).max(cx.now);
         }
         let is_busy = self.is_beginning || self.active.is_some() || self.index.is_merging();
         let due_at = if can_begin && !is_busy && !is_deferred { self.schedule.due_at() } else { Nanos::MAX };
@@ -180,6 +182,21 @@ impl Checkpointer {
         self.is_beginning = true;
         cx.send_to_apply(StateRequest::BeginCheckpoint { newer_than: self.schedule.newest_index });
         Nanos::MAX
+    }
+
+    /// The writer pauses between its steps unless the log or the memory will soon need the checkpoint.
+    fn next_step_at(&self, cx: &Context) -> Nanos {
+        let has_time = match &self.active {
+            _ if cx.config.limits.nears_dirty_limit(&self.schedule.progress) || self.schedule.is_load_heavy(cx.now) => {
+                false
+            }
+            Some(active) if active.phase == Phase::Planning => {
+                cx.config.limits.can_plan_slowly(self.schedule.progress.log_bytes)
+            }
+            Some(_) => !cx.pages.is_behind(),
+            None => false,
+        };
+        if has_time { cx.config.volume.next_step_at(cx.now, self.last_step_at) } else { cx.now }
     }
 
     /// The number of steps in one turn, which matters if the stage shares a thread. Until the checkpoint is planned and paced, the

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use quorate_base::Nanos;
 use quorate_base::ports::PageReader;
 
+use crate::message::StateProgress;
 use crate::volume::VolumeStats;
 
 /// The memory budget of the state, and the thresholds that trigger *frequent* checkpoints, which keep the startup of a large
@@ -40,6 +41,16 @@ pub struct CheckpointLimits {
 }
 
 impl CheckpointLimits {
+    /// Whether the changed leaves will soon make batches wait for the checkpoint in progress.
+    pub fn nears_dirty_limit(&self, progress: &StateProgress) -> bool {
+        progress.is_memory_low && progress.dirty.bytes >= self.dirty_bytes_max / 4
+    }
+
+    /// Whether the planning of a checkpoint may still pause, after the log has grown by `log_bytes` since its start.
+    pub fn can_plan_slowly(&self, log_bytes: u64) -> bool {
+        log_bytes < self.log_allowance_bytes / 8
+    }
+
     /// The bytes in use beyond `memory_budget`.
     pub fn excess_bytes(&self) -> u64 {
         (self.memory_used)().saturating_sub(self.memory_budget)

@@ -194,6 +194,13 @@ impl PageWriter {
         self.attempt.as_ref().is_none_or(|attempt| attempt.unwritten_count() < UNWRITTEN_EXTENTS_MAX)
     }
 
+    /// Whether extents are due that the caller has not produced yet.
+    pub fn is_behind(&self) -> bool {
+        let is_behind =
+            |attempt: &Attempt| attempt.due_count(self.extent_bytes) > attempt.queue.len() as u64 + BACKLOG_PER_WRITE;
+        self.is_stopping || self.attempt.as_ref().is_some_and(is_behind)
+    }
+
     pub fn push(&mut self, number: u64, block: Block) {
         assert_eq!(block.len() as u64, self.extent_bytes, "extent {number} has the wrong size");
         self.open_attempt().queue.push_back((number, block));

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use quorate_base::Nanos;
 use quorate_journal::pages::Root;
 use quorate_observe::{Buckets, Counter, IoPacer, counters};
 use quorate_state::loss::{LostRange, Unreadable};
@@ -13,6 +14,8 @@ use quorate_state::table::LeafRequest;
 /// The maximum bytes of repaired leaves that are kept for other readers, not counting the newest leaf.
 const REPAIRED_BYTES_MAX: usize = 8 << 20;
 const REPAIRED_LEAVES_MAX: usize = 1024;
+/// A step of a checkpoint takes about an eighth of this time.
+const STEP_INTERVAL: Nanos = Nanos(2_000_000);
 
 counters! {
     /// The progress of checkpoints. Each counter is updated by either the storage stage or the apply stage.
@@ -166,6 +169,12 @@ impl VolumeStats {
     /// The size in bytes that the state may grow to.
     pub fn state_max(&self) -> u64 {
         self.state_limit.read().max(self.sole_voter_state_limit.read() * self.is_sole_voter.read())
+    }
+
+    /// When a checkpoint that has time to spare may take its next step. Without pauses, the steps would keep a core busy, and
+    /// each request would wait for several of them.
+    pub fn next_step_at(&self, now: Nanos, last_step_at: Nanos) -> Nanos {
+        last_step_at.plus(self.pacer.pause_after(now, STEP_INTERVAL))
     }
 
     /// Whether `--disk` lets the page files grow to `bytes`.

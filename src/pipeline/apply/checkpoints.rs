@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use quorate_base::Index;
+use quorate_base::{Index, Nanos};
 use quorate_journal::{Batch, flag};
 use quorate_state::checkpoint::SavedTables;
 use quorate_state::snapshot::SizeCalculator;
@@ -33,6 +33,8 @@ pub(super) struct Checkpoints {
     /// The last measurement of the state.
     pub progress: StateProgress,
     pub is_progress_unsent: bool,
+    /// When changed leaves were last sent to the storage stage.
+    last_collection_at: Nanos,
     replay: Replay,
     /// Requests that wait for the end of a command which may roll back.
     pub deferred_requests: VecDeque<StateRequest>,
@@ -164,8 +166,8 @@ impl Apply {
         *awaits_continue || is_over_limit && begin_after.is_none() && self.is_between_batches()
     }
 
-    /// Sends the newest measurement and the next changed leaves to the storage stage. Returns true if more leaves can follow now.
-    pub(super) fn poll_checkpoints(&mut self) -> bool {
+    /// Sends the newest measurement and the next changed leaves to the storage stage. Returns when more leaves can follow.
+    pub(super) fn poll_checkpoints(&mut self) -> Nanos {
         self.begin_checkpoint();
         self.checkpoint_config.volume.is_out_of_memory.set(self.is_out_of_memory().into());
         if self.checkpoints.progress.has_replayed != self.has_replayed() {
@@ -175,11 +177,23 @@ impl Apply {
             self.checkpoints.is_progress_unsent = false;
             self.send_to_storage(StateEvent::Progress(self.checkpoints.progress));
         }
-        let (saved_tables, machine) = (&mut self.checkpoints.saved_tables, self.machine.unshared_mut());
-        if saved_tables.can_collect(machine) {
-            self.channels.storage.0.send_or_queue(StateEvent::Changed(saved_tables.collect(machine)));
+        if self.next_collection_at() <= self.now {
+            self.checkpoints.last_collection_at = self.now;
+            let changed = self.checkpoints.saved_tables.collect(self.machine.unshared_mut());
+            self.channels.storage.0.send_or_queue(StateEvent::Changed(changed));
         }
-        saved_tables.can_collect(machine)
+        self.next_collection_at()
+    }
+
+    fn next_collection_at(&mut self) -> Nanos {
+        let (CheckpointConfig { limits, volume, .. }, checkpoints) = (&self.checkpoint_config, &self.checkpoints);
+        if !checkpoints.saved_tables.can_collect(self.machine.unshared_mut()) {
+            Nanos::MAX
+        } else if limits.can_plan_slowly(checkpoints.log_bytes) && !limits.nears_dirty_limit(&checkpoints.progress) {
+            volume.next_step_at(self.now, checkpoints.last_collection_at)
+        } else {
+            self.now
+        }
     }
 
     /// Freezes the state for each pending backup. A backup includes at least everything up to the commit index known at startup.

@@ -65,6 +65,11 @@ impl Schedule {
         self.progress.is_memory_low && self.progress.dirty.bytes >= self.limits.dirty_bytes_max
     }
 
+    /// Whether the log has grown quickly since the newest checkpoint began.
+    pub fn is_load_heavy(&self, now: Nanos) -> bool {
+        Nanos::for_bytes(self.progress.log_bytes, BASELINE_BYTES_PER_SEC) > now.since(self.started_at)
+    }
+
     /// Whether replaying the log since the last checkpoint would slow down startup, and a checkpoint now is cheap. Scattered
     /// updates of small records in a large table make a checkpoint expensive, because it then writes many times the bytes of the
     /// log.

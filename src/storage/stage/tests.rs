@@ -155,3 +155,18 @@ fn a_full_disk_ends_the_transfer_of_a_removed_checkpoint() {
         assert_eq!(old_root.upgrade().is_none(), is_full);
     }
 }
+
+#[test]
+fn a_checkpoint_pauses_beside_a_busy_log_unless_it_must_hurry() {
+    for (log_bytes, is_memory_low, pauses) in [(0, false, true), (0, true, false), (1 << 30, false, false)] {
+        let mut harness = Harness::new();
+        harness.storage.cx.config.volume.pacer.on_log_write(Nanos(1), Nanos(1000), 0);
+        harness.begin_checkpoint(7);
+        harness.settle();
+        let mut progress = StateProgress { log_bytes, is_memory_low, ..StateProgress::default() };
+        progress.dirty.bytes = harness.storage.cx.config.limits.dirty_bytes_max / 2;
+        harness.apply.0.send(StateEvent::Progress(progress));
+        harness.order.0.send(StorageIn::CheckpointConfirmed { is_sole_voter: false });
+        assert_eq!(harness.settle().0.is_empty(), pauses);
+    }
+}
