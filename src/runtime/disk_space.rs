@@ -23,6 +23,10 @@ const RESERVE_BYTES: std::ops::RangeInclusive<u64> = 4 << 20..=1 << 30;
 /// After each checkpoint, the node reserves space for the next one: a 32nd of its limit, up to this size.
 const CHECKPOINT_RESERVE_MAX: u64 = 16 << 20;
 
+/// A node has the roots of its log's base, of the next base, of its newest checkpoint, and of the one in progress. Each file
+/// reserves a mebibyte beyond its end.
+const ROOT_FILES_MAX: u64 = 4;
+
 /// The time between two measurements of the disk space.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -43,6 +47,14 @@ fn usable_bytes(dir: &Path, used_bytes: u64) -> io::Result<u64> {
 fn allocated_bytes(dir: &Path) -> u64 {
     let prefixes = ["segment-", "pages-", "snapshot-", "twin-", "super", "spare", "lock", "key"];
     allocated_bytes_of(dir, &prefixes)
+}
+
+/// The space that the page files must leave to all other files. It includes the root files that later checkpoints will add.
+fn non_page_bytes(dir: &Path, disk_limit: u64) -> u64 {
+    let root_bytes = allocated_bytes_of(dir, &["snapshot-", "twin-"]);
+    let planned_root_bytes = ROOT_FILES_MAX * ((1 << 20) + disk_limit / 1024);
+    allocated_bytes(dir).saturating_sub(allocated_bytes_of(dir, &["pages-"]))
+        + planned_root_bytes.saturating_sub(root_bytes)
 }
 
 fn allocated_bytes_of(dir: &Path, prefixes: &[&str]) -> u64 {
@@ -102,10 +114,8 @@ pub fn watch(config: &Config, dir: Arc<DataDir>, params: Params, volume: Arc<Vol
             let created_bytes = volume.pacer.created_bytes.load(std::sync::atomic::Ordering::Relaxed);
             // A segment that is being filled has not taken all its space yet.
             let unfinished_bytes = if dir.has_temp_file() { params.segment_bytes } else { 0 };
-            let other_bytes = allocated_bytes(dir.path()).saturating_sub(allocated_bytes_of(dir.path(), &["pages-"]));
-            // The next root files are written after the last extent.
-            let root_bytes = limit / 256;
-            let page_limit = DiskSpace::page_limit(limit, &params, other_bytes + unfinished_bytes + root_bytes);
+            let page_limit =
+                DiskSpace::page_limit(limit, &params, non_page_bytes(dir.path(), limit) + unfinished_bytes);
             volume.page_limit.set(page_limit.saturating_sub(reserve_bytes).max(1) + created_bytes);
         }
         if reserved_at != checkpoint_count && dir.reserve_pages(reserve_bytes, page_file_bytes).is_ok() {
@@ -135,4 +145,20 @@ pub fn measure_error(config: &Config, error: io::Error) -> StartError {
 fn too_small_error(config: &Config, available_bytes: u64, error: LimitTooSmall) -> StartError {
     let (available_mib, required_mib) = (available_bytes >> 20, error.required_bytes.div_ceil(1 << 20));
     StartError::DiskTooSmall { dir: config.data_dir.display().to_string(), available_mib, required_mib }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_space_for_root_files_is_set_aside_in_advance() {
+        let dir = tempfile::tempdir().unwrap();
+        let planned_bytes = non_page_bytes(dir.path(), 80 << 20);
+        for index in 0..4 {
+            std::fs::write(dir.path().join(format!("snapshot-{index}")), vec![1; 1044 << 10]).unwrap();
+        }
+        assert!(allocated_bytes(dir.path()) <= planned_bytes);
+        assert_eq!(non_page_bytes(dir.path(), 80 << 20), planned_bytes);
+    }
 }
