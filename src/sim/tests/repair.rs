@@ -61,7 +61,11 @@ fn members_drop_a_lost_leaf_at_the_same_position() {
     let put = |key: u8| Op::Put(Put { key: vec![b'k', key], value: vec![key; 2500], ..Put::default() });
     let key_count = |process: &Process| process.core.apply.machine().kv().counts().0;
     let mut outcomes = [0, 0];
-    for seed in 1..=24 {
+    // Most worlds do not qualify, and any change of timing alters which ones do.
+    for seed in 1..=300 {
+        if seed > 24 && !outcomes.contains(&0) {
+            break;
+        }
         let (mut world, mut rng) = (serving_world(seed), Rng::new(seed));
         if world.swarm.feature_level < FEATURE_LEVEL || world.swarm.has_upgrades {
             continue;
