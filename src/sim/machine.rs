@@ -328,6 +328,9 @@ impl Machine {
             fake_admin
         });
         core.peers.set_listen_port(address(self.id).port());
+        // Pauses halve the number of checkpoints in a world, so only some processes make them.
+        let is_paced = (boot.0 + u64::from(self.id.0)).is_multiple_of(3);
+        core.order.volume().pacer.is_disabled.store(!is_paced, std::sync::atomic::Ordering::Relaxed);
         core.peers.set_join_peers(self.peer_addresses.clone());
         let zk_stats = Arc::new(ServerStats::new(channel_count as u8));
         let real_edges = (swarm.edge_count..)
