@@ -47,15 +47,16 @@ fn corrupt_leaf(data: &Path) {
     file.write_all_at(b"rot", 100 << 20).unwrap();
 }
 
-/// Damages every copy of the key's value in the page file. Damage at a fixed offset would not do: after many small checkpoints,
+/// Damages every copy of the key's value in the page files. Damage at a fixed offset would not do: after many small checkpoints,
 /// it could hit a copy that is no longer used.
 fn corrupt_value(data: &Path, key: u32) {
-    let file = File::options().read(true).write(true).open(data.join("pages-00000")).unwrap();
     let (needle, mut bytes) = (&value(key, 0)[..32], [0; 64]);
-    for offset in (0..file.metadata().unwrap().len()).step_by(64 << 10) {
-        file.read_exact_at(&mut bytes, offset).unwrap();
-        if let Some(start) = bytes.windows(needle.len()).position(|stored| stored == needle) {
-            file.write_all_at(b"rot", offset + start as u64).unwrap();
+    for file in crate::storage::page_files(data) {
+        for offset in (0..file.metadata().unwrap().len()).step_by(64 << 10) {
+            file.read_exact_at(&mut bytes, offset).unwrap();
+            if let Some(start) = bytes.windows(needle.len()).position(|stored| stored == needle) {
+                file.write_all_at(b"rot", offset + start as u64).unwrap();
+            }
         }
     }
 }

@@ -28,16 +28,26 @@ fn check_values(node: &Node, key_count: u32, bytes: usize) {
 
 /// Flips bits in every copy of these keys' values in the first page file. The values must have more than 512 bytes.
 pub fn damage_values(node: &Node, keys: &[u32]) {
-    let path = node.data.join("pages-00000");
-    let (bytes, file) = (fs::read(&path).unwrap(), fs::File::options().write(true).open(&path).unwrap());
-    for needle in keys.iter().map(|key| value(*key, 48)) {
-        let offsets = (0..bytes.len())
-            .step_by(512)
-            .filter(|offset| needle.windows(32).any(|part| bytes[*offset..].starts_with(part)));
-        let damaged_offsets =
-            offsets.inspect(|offset| file.write_all_at(&[bytes[*offset] ^ 1], *offset as u64).unwrap());
-        assert!(damaged_offsets.count() > 0);
+    let mut missed_keys = keys.to_vec();
+    for mut file in page_files(&node.data) {
+        let mut bytes = Vec::new();
+        std::io::Read::read_to_end(&mut file, &mut bytes).unwrap();
+        for key in keys {
+            let needle = value(*key, 48);
+            for offset in (0..bytes.len()).step_by(512) {
+                if needle.windows(32).any(|part| bytes[offset..].starts_with(part)) {
+                    file.write_all_at(&[bytes[offset] ^ 1], offset as u64).unwrap();
+                    missed_keys.retain(|other| other != key);
+                }
+            }
+        }
     }
+    assert!(missed_keys.is_empty(), "no page file has {missed_keys:?}");
+}
+
+pub fn page_files(data: &std::path::Path) -> Vec<fs::File> {
+    let open = |number| fs::File::options().read(true).write(true).open(data.join(format!("pages-{number:05}"))).ok();
+    (0..).map_while(open).collect()
 }
 
 fn call_etcd(node: &Node, path: &str, request: &[u8]) -> Vec<u8> {

@@ -4,7 +4,6 @@
 //! QUORATE_PROGRAM=target/release/quorate cargo test --test integration -- --ignored --nocapture storage_figures
 //! ```
 
-use std::fs::{self, File};
 use std::io::Write;
 use std::net::TcpStream;
 use std::os::unix::fs::FileExt;
@@ -17,7 +16,7 @@ use serde_json::json;
 use testkit::{Cluster, Node, Server, env_or, poll_until, put_op, quorate, temp_dir, wait_for_ok, wait_until};
 
 use crate::checkpoints::{checkpoint_counter, make_checkpoint};
-use crate::storage::{directory_mb, recycle_log, value};
+use crate::storage::{directory_mb, page_files, recycle_log, value};
 
 /// A value of this size has a leaf of its own.
 const LEAF_VALUE_BYTES: usize = 4096;
@@ -30,10 +29,7 @@ fn write_batches(client: &mut Client, key_count: u32, bytes: usize) {
 
 /// Damages up to ten random values in the page files, and returns their keys. Each key has one member that is always spared.
 fn damage_random_values(node: &Node, rng: &mut Rng) -> Vec<u32> {
-    let entries = fs::read_dir(&node.data).unwrap().flatten();
-    let page_files = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("pages-"));
-    let files =
-        Vec::from_iter(page_files.map(|entry| File::options().read(true).write(true).open(entry.path()).unwrap()));
+    let files = page_files(&node.data);
     let try_damage = |_| {
         let (file, mut bytes) = (&files[rng.below(files.len() as u64) as usize], [0; 32]);
         let offset = rng.below(file.metadata().unwrap().len().max(1));
