@@ -35,7 +35,9 @@ fn damage_random_values(node: &Node, rng: &mut Rng) -> Vec<u32> {
         let offset = rng.below(file.metadata().unwrap().len().max(1));
         file.read_exact_at(&mut bytes, offset).ok()?;
         let key: u32 = str::from_utf8(&bytes).ok()?.split_once("<value ")?.1.get(..8)?.parse().ok()?;
-        (u64::from(key % 3 + 1) != node.id).then(|| {
+        // An earlier round may have changed a digit of the key.
+        let is_intact = bytes[..16] == bytes[16..];
+        (is_intact && u64::from(key % 3 + 1) != node.id).then(|| {
             file.write_all_at(&[bytes[0] ^ 1 << rng.below(8)], offset).and_then(|()| file.sync_data()).unwrap();
             key
         })
