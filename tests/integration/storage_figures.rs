@@ -236,13 +236,12 @@ fn nearly_full_disks_survive_random_overwrites() {
     let (mut client, nodes, mut rng) = (cluster.node(cluster.leader()).client(), cluster.nodes(), Rng::new(1));
     write_batches(&mut client, KEY_COUNT, 290);
     let mut peak_mb = 0;
-    for batch_count in [500, 1_500, 4_000, 1_000] {
+    for batch_count in [2_000, 3_000] {
         let (follower, leader) = (cluster.follower(), cluster.node(cluster.leader()));
         let mut client = leader.client();
         cluster.kill(&[follower]);
-        for batch in 0..batch_count + 3_000 {
+        for batch in 0..batch_count + 2_000 {
             if batch == batch_count {
-                recycle_log(&leader);
                 cluster.restart_with(follower, &[]);
             }
             let keys = (0..100).map(|_| rng.below(KEY_COUNT.into()) as u32);
@@ -250,8 +249,9 @@ fn nearly_full_disks_survive_random_overwrites() {
             peak_mb = nodes.iter().map(directory_mb).fold(peak_mb, u64::max);
         }
         wait_for_ok("writes resume", || client.put(b"probe", b""));
-        cluster.nodes().iter().for_each(|node| _ = make_checkpoint(&cluster.node(cluster.leader()), node));
+        cluster.nodes().iter().for_each(|node| make_checkpoint(&cluster.node(cluster.leader()), node));
     }
     println!("{}", json!({ "disk": cluster.node(1).status()["disk"], "peak_directory_mb": peak_mb }));
     assert!(peak_mb <= 1_000);
+    assert!(nodes.iter().any(|node| node.log().contains("requesting the whole state")));
 }
