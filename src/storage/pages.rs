@@ -77,7 +77,7 @@ pub struct PageWriter {
     /// Set at shutdown, so that extents are written at full speed.
     pub is_stopping: bool,
     /// Whether a write has run out of space since the last root was sealed.
-    is_disk_full: bool,
+    pub is_disk_full: bool,
     pub outbox: Vec<StorageOut>,
     pub volume: Arc<VolumeStats>,
 }

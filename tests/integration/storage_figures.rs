@@ -184,6 +184,8 @@ fn the_state_takes_two_fifths_of_the_disk() {
         _ = client.batch(&Vec::from_iter((0..100).map(|_| put(rng.below(kept_count.into()) as u32))));
         measure();
     }
+    let checkpoint_mb = checkpoint_counter(&cluster.node(cluster.leader()), "used_bytes") / 1_000_000;
+    assert!(checkpoint_mb <= LIMIT_MB / 2, "the cleaner leaves a checkpoint of {checkpoint_mb} MB");
     let last_index = cluster.node(cluster.leader()).status()["last"].as_u64();
     cluster.restart_with(follower, &[]);
     wait_until("the member catches up", || {
@@ -199,7 +201,7 @@ fn the_state_takes_two_fifths_of_the_disk() {
     }
     println!(
         "{}",
-        json!({ "limit_mb": LIMIT_MB, "keys": key_count, "disk": disk_status, "peak_directory_mb": peak_mb })
+        json!({ "limit_mb": LIMIT_MB, "keys": key_count, "checkpoint_mb": checkpoint_mb, "disk": disk_status, "peak_directory_mb": peak_mb })
     );
     assert!(peak_mb <= LIMIT_MB);
 }

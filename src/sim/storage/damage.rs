@@ -157,12 +157,15 @@ impl Script<'_> {
         self.await_repairs()
     }
 
-    /// Invariant 47: a member fetches the whole state if it has no room for the garbage that a delta leaves.
+    /// Invariant 47: a member fetches the whole state if it has no room for the garbage that a delta leaves. It takes the
+    /// delta after all if the whole state does not fit.
     pub(super) fn transfer_to_tight_disk(&mut self, is_large: bool) -> Result<()> {
         self.fill()?;
         self.recycle_logs()?;
         let node = self.follower()?;
         let checkpoint_bytes = self.process(node).core.order.volume().checkpoints.used_bytes.read();
+        let fits_whole = !is_large || self.rng.chance(0.5);
+        self.world.machines[node].page_limit = (!fits_whole).then_some(checkpoint_bytes / 2 * 3);
         self.world.kill(node, false);
         self.world.machines[node].should_run = false;
         self.world.machines[node].state_limit = Some(checkpoint_bytes / 7 * 6);
@@ -172,9 +175,10 @@ impl Script<'_> {
         self.world.start_after(node, Nanos(0));
         self.await_applied()?;
         self.world.machines[node].state_limit = None;
+        self.world.machines[node].page_limit = None;
         // A small delta is complete before its first extents are durable.
         let is_whole = self.received_bytes() >= self.value_bytes * u64::from(self.key_count);
-        ensure!(is_whole || !is_large, "47: node {node} has added a delta to a checkpoint at its limit");
+        ensure!(is_whole || !is_large || !fits_whole, "47: node {node} has added a delta to a checkpoint at its limit");
         self.check_keys(None)
     }
 

@@ -26,6 +26,9 @@ pub struct Receiver {
     transfer: Option<Transfer>,
     /// Set after a delta fails, so that the next attempt requests the full state.
     pub needs_full_state: bool,
+    /// Whether the last attempt that lacked space was a delta. A delta leaves more garbage, but the whole state needs more free
+    /// space, so the attempts alternate.
+    was_delta_too_large: bool,
 }
 
 struct Transfer {
@@ -61,10 +64,6 @@ impl Transfer {
 /// The bytes that a delta may add to the local checkpoint. A delta is not cleaned, so the leaves that it replaces stay as garbage.
 /// With too much of that, no later checkpoint would fit.
 fn delta_limit(local_bytes: u64, checkpoint_max: u64) -> u64 {
-    // The disk has shrunk, and the whole state would not fit beside the local checkpoint.
-    if local_bytes / 8 * 7 > checkpoint_max {
-        return u64::MAX;
-    }
     checkpoint_max.saturating_add(checkpoint_max / 32).saturating_sub(local_bytes)
 }
 
@@ -109,8 +108,14 @@ impl Receiver {
             self.begin(cx, checkpointer, base);
         }
         match self.transfer.as_ref().and_then(|_| cx.pages.take_outcome()) {
-            Some(Outcome::Sealed { root, .. }) => self.report(cx, ReceiveEvent::Sealed(root)),
-            Some(Outcome::Failed) => self.fail(cx),
+            Some(Outcome::Sealed { root, .. }) => {
+                self.was_delta_too_large = false;
+                self.report(cx, ReceiveEvent::Sealed(root));
+            }
+            Some(Outcome::Failed) => {
+                self.was_delta_too_large ^= cx.pages.is_disk_full;
+                self.fail(cx);
+            }
             None => {}
         }
         for _ in 0..STEPS_PER_TURN {
@@ -123,7 +128,7 @@ impl Receiver {
         let Some(transfer) = self.transfer.as_mut().filter(|transfer| !transfer.is_complete) else { return Nanos::MAX };
         if cx.pages.written_bytes() > transfer.bytes_max {
             tracing::info!(parent: &transfer.span, "the changes would take too much disk space; requesting the whole state");
-            self.needs_full_state = true;
+            self.was_delta_too_large = true;
             self.fail(cx);
             return Nanos::MAX;
         }
@@ -143,7 +148,8 @@ impl Receiver {
 
     fn begin(&mut self, cx: &mut Context, checkpointer: &mut Checkpointer, base: Base) {
         checkpointer.abandon(cx);
-        let parent = checkpointer.root.clone().filter(|local| local.index <= base.index && !self.needs_full_state);
+        let wants_delta = !self.needs_full_state && !self.was_delta_too_large;
+        let parent = checkpointer.root.clone().filter(|local| local.index <= base.index && wants_delta);
         let (since, delta) = match &parent {
             Some(local) => (local.index, DeltaReceiver::new(&checkpointer.index)),
             None => (Index(0), DeltaReceiver::new(&CheckpointIndex::new(cx.config.extent_bytes))),
@@ -151,9 +157,12 @@ impl Receiver {
         let (reads, span) =
             (parent.clone().map(ReadScheduler::new), tracing::error_span!("transfer", index = %base.index));
         tracing::info!(parent: &span, %since, "receiving the changes of the state from a peer");
-        let bytes_max = parent
-            .as_ref()
-            .map_or(u64::MAX, |local| delta_limit(local.total_bytes(), cx.config.volume.checkpoint_max()));
+        let bytes_max = match &parent {
+            Some(local) if !cx.pages.is_disk_full => {
+                delta_limit(local.total_bytes(), cx.config.volume.checkpoint_max())
+            }
+            _ => u64::MAX,
+        };
         self.transfer = Some(Transfer { delta, reads, bytes_max, is_complete: false, last_part_at: cx.now, span });
         cx.pages.begin(cx.now, base, parent, None);
         self.report(cx, ReceiveEvent::NeedsChangesSince(since));

@@ -183,7 +183,9 @@ impl CheckpointWriter {
     /// estimate assumes that visiting a fraction of the index entries moves the same fraction of the pass's live bytes.
     fn plan_cleaning(&mut self, checkpoint: &CheckpointIndex) -> u64 {
         let Some(pass) = &self.cleaner_pass else { return 0 };
-        let visit_count = VISIT_QUOTA_MIN.max(VISITS_PER_CHANGE * self.leaves.len());
+        // Garbage accumulates while a pass spans several checkpoints. A tight disk has no room for that.
+        let visits_per_change = if self.is_space_tight { 16 * VISITS_PER_CHANGE } else { VISITS_PER_CHANGE };
+        let visit_count = VISIT_QUOTA_MIN.max(visits_per_change * self.leaves.len());
         let share_bytes = u128::from(pass.live_bytes) * visit_count as u128 / u128::from(checkpoint.index.len().max(1));
         let bytes = (share_bytes.min(pass.live_bytes.into()) as usize).min(3 * self.leaf_bytes);
         // The leaves to move are not spread evenly over the index, so allow 50 % more bytes than the estimate.
