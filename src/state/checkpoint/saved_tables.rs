@@ -39,7 +39,6 @@ pub struct CheckpointStart {
     pub(super) parts: Vec<Part>,
     pub(super) stale_keys: Vec<(PartId, KeyList)>,
     pub(super) blocks: Vec<(PartId, triomphe::Arc<history::Block>)>,
-    pub(super) changed_bytes: u64,
 }
 
 /// Some of the changed leaves, as they were at the start of the checkpoint.
@@ -86,7 +85,6 @@ impl SavedTables {
                 0
             });
             let table = parts.table(id);
-            start.changed_bytes += table.dirty_stats().bytes;
             start.stale_keys.push((id, table.begin_generation(self.generation + 1, Some(saved_generation))));
             let (count, bytes, digest) = (table.len(), table.size_bytes(), table.digest());
             start.parts.push(Part { id, has_summaries: summary_fn.is_some(), count, bytes, digest });

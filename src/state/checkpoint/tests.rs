@@ -191,6 +191,17 @@ fn checkpoint_stays_near_its_disk_limit() {
 }
 
 #[test]
+fn the_cleaner_counts_the_leaves_of_an_abandoned_checkpoint() {
+    let mut node = filled_node(4_000, 1_000);
+    node.disk_limit = node.checkpoint.size_bytes() / 7 * 9;
+    overwrite_randomly(&mut node, 4_000, 4_000);
+    node.save_with(|_| false);
+    node.save_with(|_| true);
+    let bytes = node.checkpoint.size_bytes();
+    assert!(bytes < node.disk_limit / 9 * 10, "{bytes} bytes");
+}
+
+#[test]
 fn writes_during_a_checkpoint_do_not_defeat_the_cleaner() {
     let mut node = filled_node(4_000, 1_000);
     node.disk_limit = node.checkpoint.size_bytes() / 7 * 9;

@@ -88,6 +88,7 @@ pub struct CheckpointWriter {
     pending_moves: Vec<(IndexedLeaf, u64)>,
     /// Whether all of `pending_moves` were evicted at the last look, and no leaf has been loaded since.
     awaits_leaves: bool,
+    disk_limit: u64,
     /// Whether this checkpoint exceeds its disk limit unless the cleaner frees extents.
     is_space_tight: bool,
     /// The leaves that the cleaner copies from the previous checkpoint, by offset, each with its `modified_index`.
@@ -123,12 +124,9 @@ impl CheckpointWriter {
         disk_limit: u64,
     ) -> CheckpointWriter {
         assert!(!checkpoint.is_merging(), "a checkpoint begins before its index is complete");
-        let CheckpointStart { tables, unsaved_tables, parts, stale_keys, blocks, changed_bytes } = start;
+        let CheckpointStart { tables, unsaved_tables, parts, stale_keys, blocks } = start;
         checkpoint.stale_keys.extend(stale_keys);
         let manifest = Manifest { parts, ..checkpoint.manifest.clone() };
-        // If an eighth of the checkpoint or more has changed, the cleaner scans the whole index anyway. In that case, drop an
-        // unfinished pass and plan a new one.
-        let cleaner_pass = checkpoint.cleaner_pass.clone().filter(|_| changed_bytes < checkpoint.size_bytes() / 8);
         let usage = ExtentUsage::new(checkpoint.usage.extent_bytes, checkpoint.usage.extents.clone());
         CheckpointWriter {
             phase: Phase::Collect,
@@ -137,8 +135,7 @@ impl CheckpointWriter {
             index,
             stream: Appender::new(usage, manifest.next_extent),
             manifest,
-            is_space_tight: checkpoint.size_bytes() + changed_bytes > disk_limit,
-            cleaner_pass: cleaner_pass.or_else(|| checkpoint.plan_cleaner_pass(disk_limit, changed_bytes)),
+            disk_limit,
             blocks: blocks.into_iter().map(|(id, block)| (id, block, index)).collect(),
             ..CheckpointWriter::default()
         }

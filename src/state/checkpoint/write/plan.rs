@@ -182,6 +182,13 @@ impl CheckpointWriter {
     /// Sets `visit_quota` and `move_quota_bytes`, and returns the number of bytes that the cleaner is expected to move. The
     /// estimate assumes that visiting a fraction of the index entries moves the same fraction of the pass's live bytes.
     fn plan_cleaning(&mut self, checkpoint: &CheckpointIndex) -> u64 {
+        // The tables' counters would not do here, because they omit the leaves of an abandoned checkpoint.
+        let changed_bytes = self.leaf_bytes as u64;
+        self.is_space_tight = checkpoint.size_bytes() + changed_bytes > self.disk_limit;
+        // If an eighth of the checkpoint or more has changed, the cleaner scans the whole index anyway. In that case, drop an
+        // unfinished pass and plan a new one.
+        let unfinished_pass = checkpoint.cleaner_pass.clone().filter(|_| changed_bytes < checkpoint.size_bytes() / 8);
+        self.cleaner_pass = unfinished_pass.or_else(|| checkpoint.plan_cleaner_pass(self.disk_limit, changed_bytes));
         let Some(pass) = &self.cleaner_pass else { return 0 };
         // Garbage accumulates while a pass spans several checkpoints. A tight disk has no room for that.
         let visits_per_change = if self.is_space_tight { 16 * VISITS_PER_CHANGE } else { VISITS_PER_CHANGE };
