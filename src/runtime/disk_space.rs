@@ -49,12 +49,14 @@ fn allocated_bytes(dir: &Path) -> u64 {
     allocated_bytes_of(dir, &prefixes)
 }
 
-/// The space that the page files must leave to all other files. It includes the root files that later checkpoints will add.
-fn non_page_bytes(dir: &Path, disk_limit: u64) -> u64 {
-    let root_bytes = allocated_bytes_of(dir, &["snapshot-", "twin-"]);
-    let planned_root_bytes = ROOT_FILES_MAX * ((1 << 20) + disk_limit / 1024);
-    allocated_bytes(dir).saturating_sub(allocated_bytes_of(dir, &["pages-"]))
-        + planned_root_bytes.saturating_sub(root_bytes)
+/// The space that the page files must leave to all other files. It includes the root files and segments that the node may yet add.
+fn non_page_bytes(dir: &Path, disk_limit: u64, params: &Params) -> u64 {
+    let root_bytes = ROOT_FILES_MAX * ((1 << 20) + disk_limit / 1024);
+    let smallest_log_bytes =
+        u64::from(DiskSpace::fit_log(disk_limit, params, disk_limit).files_max()) * params.segment_bytes;
+    allocated_bytes_of(dir, &["snapshot-", "twin-"]).max(root_bytes)
+        + allocated_bytes_of(dir, &["segment-"]).max(smallest_log_bytes)
+        + allocated_bytes_of(dir, &["super", "spare", "lock", "key"])
 }
 
 fn allocated_bytes_of(dir: &Path, prefixes: &[&str]) -> u64 {
@@ -115,7 +117,7 @@ pub fn watch(config: &Config, dir: Arc<DataDir>, params: Params, volume: Arc<Vol
             // A segment that is being filled has not taken all its space yet.
             let unfinished_bytes = if dir.has_temp_file() { params.segment_bytes } else { 0 };
             let page_limit =
-                DiskSpace::page_limit(limit, &params, non_page_bytes(dir.path(), limit) + unfinished_bytes);
+                DiskSpace::page_limit(limit, &params, non_page_bytes(dir.path(), limit, &params) + unfinished_bytes);
             volume.page_limit.set(page_limit.saturating_sub(reserve_bytes).max(1) + created_bytes);
         }
         if reserved_at != checkpoint_count && dir.reserve_pages(reserve_bytes, page_file_bytes).is_ok() {
@@ -152,13 +154,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_space_for_root_files_is_set_aside_in_advance() {
+    fn the_space_for_roots_and_segments_is_set_aside_in_advance() {
         let dir = tempfile::tempdir().unwrap();
-        let planned_bytes = non_page_bytes(dir.path(), 80 << 20);
+        let params = DiskSpace::for_new_directory(80 << 20).unwrap().params();
+        let planned_bytes = non_page_bytes(dir.path(), 80 << 20, &params);
         for index in 0..4 {
             std::fs::write(dir.path().join(format!("snapshot-{index}")), vec![1; 1044 << 10]).unwrap();
         }
-        assert!(allocated_bytes(dir.path()) <= planned_bytes);
-        assert_eq!(non_page_bytes(dir.path(), 80 << 20), planned_bytes);
+        std::fs::write(dir.path().join("segment-0"), [1; 4096]).unwrap();
+        assert_eq!(non_page_bytes(dir.path(), 80 << 20, &params), planned_bytes);
     }
 }
