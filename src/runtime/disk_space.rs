@@ -54,8 +54,10 @@ fn non_page_bytes(dir: &Path, disk_limit: u64, params: &Params) -> u64 {
     let root_bytes = ROOT_FILES_MAX * ((1 << 20) + disk_limit / 1024);
     let smallest_log_bytes =
         u64::from(DiskSpace::fit_log(disk_limit, params, disk_limit).files_max()) * params.segment_bytes;
+    // A full log gets another segment for the batches that it has already accepted. The smallest disks cannot spare one.
+    let overflow_bytes = if disk_limit >= 16 * params.segment_bytes { params.segment_bytes } else { 0 };
     allocated_bytes_of(dir, &["snapshot-", "twin-"]).max(root_bytes)
-        + allocated_bytes_of(dir, &["segment-"]).max(smallest_log_bytes)
+        + allocated_bytes_of(dir, &["segment-"]).max(smallest_log_bytes + overflow_bytes)
         + allocated_bytes_of(dir, &["super", "spare", "lock", "key"])
 }
 
