@@ -15,6 +15,7 @@ import sys
 import tempfile
 import time
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
@@ -37,6 +38,22 @@ def open_loop(rate):
 def ask(address, path, body=None):
     request = urllib.request.Request(f"http://{address}{path}", body if body is None else json.dumps(body).encode())
     return json.load(urllib.request.urlopen(request, timeout=120))
+
+
+def disk_stats():
+    device = os.stat(tempfile.gettempdir()).st_dev
+    return list(map(int, Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()))
+
+
+def longest_disk_stall_ms(seconds):
+    """The longest time in which the block device had requests and completed no write, in steps of 20 ms."""
+    end, stats, stall, longest = time.monotonic() + seconds, disk_stats(), 0, 0
+    while time.monotonic() < end:
+        time.sleep(0.02)
+        write_count, stats = stats[4], disk_stats()
+        stall = stall + 20 if stats[4] == write_count and stats[8] else 0
+        longest = max(longest, stall)
+    return longest
 
 
 class Cluster:
@@ -75,11 +92,13 @@ class Cluster:
             load += " --target=native" + " --spread=leader" * (self.system == "quorate")
         command = f"{prefix} {BIN}/loadgen run {servers} {load} --secs={seconds} --warmup=0 --json"
         before, row = self.statuses(), {}
-        with subprocess.Popen(command.split(), stdout=subprocess.PIPE) as client:
+        with subprocess.Popen(command.split(), stdout=subprocess.PIPE) as client, ThreadPoolExecutor() as pool:
+            stall = pool.submit(longest_disk_stall_ms, seconds)
             if action:
                 time.sleep(2)
                 row = action() or {}
             result = json.loads(client.stdout.read())
+        row["disk_stall_ms"] = stall.result()
         row["nodes_with_checkpoint"] = sum(old["snapshot"] != new["snapshot"] for old, new in zip(before, self.statuses()))
         return {"system": self.system} | {key: result.get(key) for key in KEPT} | row | {"series": result.get("series")}
 
@@ -129,6 +148,29 @@ def writes():
                 emit(round=number, **json.loads(line))
 
 
+def run_rival(system):
+    with tempfile.TemporaryDirectory() as out:
+        command = f"{BIN}/loadgen suite loadgen/suites/rivals.toml --results={out} --systems={system} --workloads=open-10k --max-rounds=1"
+        subprocess.run([*command.split(), "--", f"--secs={SECONDS}"], stdout=subprocess.DEVNULL)
+        result = json.loads(next(Path(out).rglob("result.json")).read_text())
+    os.sync()
+    return {"system": system} | {key: result.get(key) for key in KEPT}
+
+
+def rotated():
+    """10,000 writes/s. Each round begins with another system. The rivals get a warm-up, and the other clusters are new."""
+    systems = ["quorate", "hollow", "dragonboat", "aeron"]
+    for number in ROUNDS:
+        for system in systems:
+            if system in ["dragonboat", "aeron"]:
+                row = run_rival(system)
+            else:
+                with start(system) as cluster:
+                    row = cluster.run(open_loop(10_000) + " --realtime" + " --explain" * (system == "quorate"), action=cluster.checkpoint)
+            emit(round=number, load="10000", **row)
+        systems.append(systems.pop(0))
+
+
 def optimised():
     """Lone writes on a new cluster."""
     for number in ROUNDS:
@@ -141,9 +183,6 @@ def optimised():
 
 def gap():
     """Splits the time of a lone write into the disk's and the CPU's. Writes a profile of each system to standard error."""
-    device = os.stat(tempfile.gettempdir()).st_dev
-    disk = lambda: list(map(int, Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()))
-
     def profile():
         pids = ",".join(str(node["pid"]) for node in cluster.nodes)
         subprocess.run(f"""echo {system}; perf record -q -e cpu-clock -o perf -p {pids} -- sleep 3
@@ -153,7 +192,7 @@ def gap():
     for number in ROUNDS:
         for name, system, flags in [("lone", "quorate", ""), ("small log", "quorate", "--disk=600M"), ("lone", "hollow", "")]:
             with start(system, flags) as cluster:
-                before, row, after = disk(), cluster.run(LONE), disk()
+                before, row, after = disk_stats(), cluster.run(LONE), disk_stats()
                 writes, _, sectors, write_ms = (new - old for old, new in zip(before[4:8], after[4:8]))
                 ops = row["ops_per_s"] * SECONDS
                 emit(round=number, load=name, disk_write_us=1000 * write_ms / writes, disk_writes_per_op=writes / ops,
@@ -228,7 +267,7 @@ def hashes():
 
 
 def checkpoints():
-    """Writes to all keys cause large checkpoints. Writes to few keys cause small ones."""
+    """Writes to all keys cause large checkpoints. Writes to few keys cause none, if the disk has 70 GB free."""
     load = open_loop(10_000) + " --prefix=bulk/ --no-preload --conns=1 --depth=1024"
     with start("quorate") as cluster:
         cluster.fill(4_400_000, 1024)

@@ -9,7 +9,7 @@ from statistics import median
 
 HERE = Path(__file__).parent
 FILES = {path.stem: list(map(json.loads, open(path))) for path in sorted(HERE.glob("*.jsonl"))}
-RIVALS, P50, P999 = ["dragonboat-merged", "aeron-yield"], "p50_us", "p999_us"
+RIVALS, P50, P999 = {"dragonboat-merged", "aeron-yield", "dragonboat", "aeron"}, "p50_us", "p999_us"
 
 
 def figure(file, key, load, system="quorate", summary=median):
@@ -18,7 +18,7 @@ def figure(file, key, load, system="quorate", summary=median):
 
 def against_rivals(what, key, load, wanted, file="writes"):
     """If the hollow cluster misses the target, 1.2 times its figure meets it."""
-    rival = min(figure(file, key, load, system) for system in RIVALS)
+    rival = min(figure(file, key, load, system) for system in RIVALS & {row["system"] for row in FILES[file]})
     floor = figure(file, key, load, "hollow") / rival
     return what, wanted, figure(file, key, load) / rival, floor
 
@@ -26,6 +26,8 @@ def against_rivals(what, key, load, wanted, file="writes"):
 def targets():
     for rate in [10_000, 50_000]:
         yield against_rivals(f"p99.9 at {rate:,} writes/s over the better rival's", P999, str(rate), 0.5)
+    yield against_rivals("the same at 10,000 writes/s in a rotating order", P999, "10000", 0.5, "rotated-unpaused")
+    yield against_rivals("the same with pauses in checkpoints", P999, "10000", 0.5, "rotated")
     for load, age in [("half-new", "new"), ("half", "warm")]:
         ratio = figure("writes", P999, load) / figure("writes", P999, "half", "hollow")
         yield f"p99.9 at half of the highest rate over the hollow cluster's, {age}", 2, ratio
@@ -45,12 +47,12 @@ def targets():
     yield "slowest write of all rounds while 1.5 M keys are deleted, ms", 50, figure("deletion", "max_us", "delete", summary=max) / 1000
     stalls = re.findall(r"^ +([\d.]+) ", (HERE / "cost-search.txt").read_text(), re.M)
     yield "longest stall that the cost search finds on a million keys, ms", 300, max(map(float, stalls))
-    ratio = figure("checkpoints", P999, "checkpoints") / figure("checkpoints", P999, "none")
-    yield "p99.9 beside large checkpoints of 4.4 GB over that beside small ones", None, ratio
+    for file, what in [("checkpoints-unpaused", "p99.9 beside checkpoints of 4.4 GB over that without"), ("checkpoints", "the same with pauses")]:
+        yield what, 2, figure(file, P999, "checkpoints") / figure(file, P999, "none")
     yield "lease renewal p50 over etcd's", 2, figure("renewals", P50, "renew") / figure("renewals", P50, "renew", "etcd")
     ours, *others = (figure("starts", "ready_s", "kill", system) for system in ["quorate-1", "zookeeper", "etcd"])
     yield "time until ready after a kill, over the better of ZooKeeper and etcd", 1, ours / min(others)
-    runs = [row["series"] for row in FILES["writes"] if (row["load"], row["system"]) == ("10000", "quorate")]
+    runs = [row["series"] for row in FILES["rotated"] if (row["load"], row["system"]) == ("10000", "quorate")]
     first, later = (median(second["p99_us"] for run in runs for second in run[part]) for part in [slice(10), slice(10, 30)])
     yield "p99 of a typical second at 10,000 writes/s, in the first ten over later", None, first / later
 
@@ -68,15 +70,15 @@ def verdict(what, wanted, value, floor=None):
 
 text = "# Tables\n\n[tables.py](tables.py) writes this page, and [the README](README.md) explains it.\n"
 text += table("Targets", ["what", "at most", "measured", "hollow cluster", "result"], [verdict(*target) for target in targets()])
-for load in sorted({row["load"] for row in FILES["causes"]}):
-    causes, counts = [cause for row in FILES["causes"] if row["load"] == load for cause in row["tail"]], Counter()
+for file, load in sorted({(file, row["load"]) for file in ["causes", "rotated-unpaused", "rotated"] for row in FILES[file]}):
+    causes, counts = [cause for row in FILES[file] if row["load"] == load for cause in row["tail"] or []], Counter()
     for cause in causes:
         counts[cause["cause"]] += cause["above_p99"]
     slowest = lambda name: max(cause["max_us"] for cause in causes if cause["cause"] == name) / 1000
     rows = [(name, 100 * count / counts.total(), slowest(name)) for name, count in counts.most_common()]
-    text += table(f"Writes above the p99: {load}", ["cause", "share, %", "slowest, ms"], rows)
+    text += table(f"Writes above the p99: {file}, {load}", ["cause", "share, %", "slowest, ms"], rows)
 for name, rows in FILES.items():
-    columns = "load system round ops_per_s p50_us p99_us p999_us stolen_percent errors nodes_with_checkpoint request_s ready_s disk_write_us disk_kib_per_op"
+    columns = "load system round ops_per_s p50_us p99_us p999_us stolen_percent errors disk_stall_ms nodes_with_checkpoint request_s ready_s disk_write_us disk_kib_per_op"
     columns = [column for column in columns.split() if any(column in row for row in rows)]
     rows = sorted(rows, key=lambda row: (row["load"], row["system"]))
     text += table(f"Every round: {name}", columns, [[row.get(column) for column in columns] for row in rows])
