@@ -62,10 +62,16 @@ pub struct DataDir {
     is_read_only: bool,
     /// Set when the node's stages exist.
     pub(crate) pacer: OnceLock<Arc<IoPacer>>,
+    /// The value of `--disk`, if any. No segment is created beyond it.
+    pub(crate) disk_limit: OnceLock<u64>,
     _lock: Option<File>,
 }
 
 impl DataDir {
+    fn new(path: &Path, handle: File, is_read_only: bool, _lock: Option<File>) -> DataDir {
+        DataDir { path: path.into(), handle, is_read_only, pacer: OnceLock::new(), disk_limit: OnceLock::new(), _lock }
+    }
+
     /// Opens the directory for the server. Creates it if necessary, restricts it to its owner, locks it and removes temporary
     /// files. Call `wait_for_prior_writes` before reading, because a dead process may still have writes in flight.
     pub fn open(path: &Path) -> Result<DataDir, DirError> {
@@ -79,8 +85,7 @@ impl DataDir {
         // system here, because it must not prevent the start.
         write!(lock, "{}", std::process::id()).or_else(ignore_disk_full).map_err(open_error)?;
         let handle = File::open(path).map_err(open_error)?;
-        let dir =
-            DataDir { path: path.to_owned(), handle, is_read_only: false, pacer: OnceLock::new(), _lock: Some(lock) };
+        let dir = DataDir::new(path, handle, false, Some(lock));
         for dir_entry in fs::read_dir(path).map_err(open_error)? {
             let path = dir_entry.map_err(open_error)?.path();
             if path.file_name().and_then(|name| name.to_str()).is_some_and(is_temporary) {
@@ -114,7 +119,7 @@ impl DataDir {
             Err(e) => return Err(open_error(e)),
         };
         let handle = File::open(path).map_err(open_error)?;
-        Ok(DataDir { path: path.to_owned(), handle, is_read_only: true, pacer: OnceLock::new(), _lock: lock })
+        Ok(DataDir::new(path, handle, true, lock))
     }
 
     pub fn path(&self) -> &Path {
@@ -178,6 +183,12 @@ impl DataDir {
             self.check_writable()?;
             if self.path_of(file).try_exists()? {
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, "it exists already"));
+            }
+            if let (ports::File::Segment(_), Some(&limit)) = (file, self.disk_limit.get())
+                && crate::disk_space::allocated_bytes(&self.path) + len > limit
+            {
+                let message = "the data directory has reached its limit (--disk)";
+                return Err(io::Error::new(io::ErrorKind::StorageFull, message));
             }
             if fill != Fill::Fast && file.snapshot_index().is_some() && self.take_spare(file)? {
                 return Ok(Duration::ZERO);

@@ -44,7 +44,7 @@ fn usable_bytes(dir: &Path, used_bytes: u64) -> io::Result<u64> {
 }
 
 /// Returns the space allocated to the node's own files. Other files in the directory are not counted.
-fn allocated_bytes(dir: &Path) -> u64 {
+pub(crate) fn allocated_bytes(dir: &Path) -> u64 {
     let prefixes = ["segment-", "pages-", "snapshot-", "twin-", "super", "spare", "lock", "key"];
     allocated_bytes_of(dir, &prefixes)
 }
@@ -109,6 +109,9 @@ pub fn watch(config: &Config, dir: Arc<DataDir>, params: Params, volume: Arc<Vol
     let page_file_bytes =
         params.extent_bytes() * u64::from(quorate_journal::pages::slots_per_file(params.extent_bytes()));
     let (configured_limit, mut reserved_at) = (config.disk_limit, None);
+    if let Some(limit) = configured_limit {
+        dir.disk_limit.get_or_init(|| limit);
+    }
     let mut refresh = move || {
         // On failure, keep the previous measurement.
         let Ok((limit, used_bytes)) = measure(dir.path(), configured_limit) else { return };
@@ -154,6 +157,16 @@ fn too_small_error(config: &Config, available_bytes: u64, error: LimitTooSmall) 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_segment_is_created_beyond_the_limit() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dir = DataDir::open(temp_dir.path()).unwrap();
+        dir.disk_limit.set(5 << 19).unwrap();
+        let create = |number| dir.create_unthrottled(quorate_base::ports::File::Segment(number), 1 << 20);
+        (0..2).try_for_each(create).unwrap();
+        assert!(create(2).unwrap_err().to_string().contains("--disk"));
+    }
 
     #[test]
     fn the_space_for_roots_and_segments_is_set_aside_in_advance() {
