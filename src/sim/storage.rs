@@ -135,6 +135,9 @@ impl Script<'_> {
                 number => self.damage_all_members(number % 2 == 0)?,
             }
         }
+        if is_large && self.rng.chance(0.5) {
+            self.overwrite_on_tight_disks()?;
+        }
         if self.world.swarm.cores > 1 {
             self.open_many_watches()?;
         }
@@ -173,12 +176,57 @@ impl Script<'_> {
         self.check_keys(None)
     }
 
+    /// Invariant 47: with a state near its limit, each member can still write a checkpoint, even after it has fallen behind.
+    fn overwrite_on_tight_disks(&mut self) -> Result<()> {
+        self.compact()?;
+        self.recycle_logs()?;
+        let state_limit = LARGE_STATE_BYTES + self.rng.between(1, 8) * (LARGE_STATE_BYTES / 32);
+        self.limit_states(Some(state_limit));
+        let absent = (self.world.swarm.voter_count > 1).then_some(self.follower()?);
+        for _ in 0..3 {
+            absent.into_iter().for_each(|node| self.stop(node));
+            for _ in 0..self.rng.below(u64::from(self.key_count) / 2) {
+                // The value stays the same, because the leader may reject the write.
+                let key = self.random_key();
+                self.values.get(&key).copied().map(|byte| self.put_value(key, byte)).transpose()?;
+            }
+            absent.into_iter().for_each(|node| self.start(node));
+            self.await_applied()?;
+        }
+        self.recycle_logs()?;
+        self.limit_states(None);
+        self.sleep(1_000)?; // The leader learns of the new limits.
+        self.check_keys(None)
+    }
+
+    /// Gives the page files of all members the space that `DiskSpace::dense_state_limit` plans for this limit.
+    fn limit_states(&mut self, state_limit: Option<u64>) {
+        for node in self.world.machines.members() {
+            self.world.machines[node].state_limit = state_limit;
+            self.world.machines[node].page_limit = state_limit.map(|bytes| bytes / 11 * 25);
+        }
+    }
+
+    fn stop(&mut self, node: NodeId) {
+        self.world.kill(node, false);
+        self.world.machines[node].should_run = false;
+    }
+
+    fn start(&mut self, node: NodeId) {
+        self.world.machines[node].should_run = true;
+        self.world.start_after(node, Nanos(0));
+    }
+
+    fn compact(&mut self) -> Result<()> {
+        let leader = self.leader()?;
+        self.write(Op::Compact { revision: self.process(leader).core.apply.machine().kv().revision() })
+    }
+
     /// Invariant 47: disk space comes back.
     fn delete_everything(&mut self) -> Result<()> {
         (0..self.key_count).step_by(8).try_for_each(|key| self.delete(key..key + 8))?;
         self.put(0)?;
-        let leader = self.leader()?;
-        self.write(Op::Compact { revision: self.process(leader).core.apply.machine().kv().revision() })?;
+        self.compact()?;
         self.wait("47: the directories shrink", |world| {
             world.machines.iter().all(|machine| machine.disk.allocated_bytes() <= EMPTY_DIRECTORY_BYTES)
         })

@@ -59,6 +59,10 @@ impl Script<'_> {
 
     pub fn put(&mut self, key: u16) -> Result<()> {
         let byte = self.rng.next_u64() as u8;
+        self.put_value(key, byte)
+    }
+
+    pub fn put_value(&mut self, key: u16, byte: u8) -> Result<()> {
         self.values.insert(key, byte);
         self.write(Op::Put(Put { key: key_bytes(key), value: vec![byte; self.value_bytes as usize], ..Put::default() }))
     }

@@ -49,7 +49,7 @@ fn lost_count(process: &Process) -> u64 {
 
 impl Script<'_> {
     /// Makes all members drop their logs, and waits until no more checkpoints follow.
-    fn recycle_logs(&mut self) -> Result<()> {
+    pub(super) fn recycle_logs(&mut self) -> Result<()> {
         self.await_applied()?;
         let index = self.world.oracles.commit_index();
         let is_recycled = |process: &Process| process.replica().durable_base() >= index;
@@ -140,14 +140,12 @@ impl Script<'_> {
     /// Invariant 44: a transfer does not start again when it meets damage.
     pub(super) fn transfer_from_damaged_members(&mut self) -> Result<()> {
         let node = self.follower()?;
-        self.world.kill(node, false);
-        self.world.machines[node].should_run = false;
+        self.stop(node);
         self.fill()?;
         self.recycle_logs()?;
         self.damage_randomly(false);
         self.world.stats.damaged_transfers += 1;
-        self.world.machines[node].should_run = true;
-        self.world.start_after(node, Nanos(0));
+        self.start(node);
         self.await_applied()?;
         let (received_bytes, state_bytes) = (self.received_bytes(), self.process(node).core.apply.machine().size().1);
         ensure!(
@@ -166,13 +164,11 @@ impl Script<'_> {
         let checkpoint_bytes = self.process(node).core.order.volume().checkpoints.used_bytes.read();
         let fits_whole = !is_large || self.rng.chance(0.5);
         self.world.machines[node].page_limit = (!fits_whole).then_some(checkpoint_bytes / 2 * 3);
-        self.world.kill(node, false);
-        self.world.machines[node].should_run = false;
+        self.stop(node);
         self.world.machines[node].state_limit = Some(checkpoint_bytes / 7 * 6);
         (0..self.key_count.min(64)).step_by(2).try_for_each(|key| self.put(key))?;
         self.recycle_logs()?;
-        self.world.machines[node].should_run = true;
-        self.world.start_after(node, Nanos(0));
+        self.start(node);
         self.await_applied()?;
         self.world.machines[node].state_limit = None;
         self.world.machines[node].page_limit = None;
