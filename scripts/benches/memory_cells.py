@@ -16,7 +16,7 @@ from memory_rig import Rig, keys_of, kv, since, wait_for
 from state_systems import PATIENCE_SECS, VALUE_BYTES, Failure, key_name
 
 FULL = ["--conns", 16, "--depth", 32]
-# As in `scripts/bench state`: the full load runs for this long before the kill, and a fixed rate before the stop.
+# The full load runs for this long before the kill, and a fixed rate before the stop.
 SECS_BEFORE_KILL, SECS_BEFORE_STOP, RATE_BEFORE_STOP = 5, 3, 5000
 CHANGED_SHARE, CHANGE_RATE = 0.01, 5000
 # The filler gives up after this much log.

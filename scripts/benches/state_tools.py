@@ -1,4 +1,4 @@
-"""What `scripts/bench state` and `scripts/bench memory` share besides their servers."""
+"""What `scripts/bench memory` and `move` share besides their servers."""
 
 import argparse
 import mmap
