@@ -5,8 +5,9 @@ mod client;
 pub mod damage;
 mod long_commands;
 
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use anyhow::{Result, anyhow, ensure};
 use quorate_base::{Nanos, NodeId, Rng};
@@ -14,6 +15,7 @@ use quorate_journal::Params;
 use quorate_realms::kv::ops::Op;
 use quorate_realms::machine::FEATURE_LEVEL;
 use quorate_storage::CheckpointLimits;
+use quorate_storage::volume::VolumeStats;
 
 use crate::faults::SwarmConfig;
 use crate::machine::Process;
@@ -33,7 +35,22 @@ const STEP_TIMEOUT: Nanos = Nanos(60_000_000_000);
 
 thread_local! {
     /// The memory of the node whose turn it is.
-    static MEMORY_USED: Cell<u64> = const { Cell::new(0) };
+    static MEMORY: RefCell<MemorySample> = RefCell::default();
+}
+
+/// A measurement from the start of a turn.
+#[derive(Default)]
+struct MemorySample {
+    resident_bytes: u64,
+    log_bytes: u64,
+    volume: Arc<VolumeStats>,
+}
+
+impl MemorySample {
+    /// The real allocator's counter rises within a turn, so this adds the batches that the turn has applied.
+    fn used_bytes(&self) -> u64 {
+        self.resident_bytes + self.volume.log_bytes.read() - self.log_bytes
+    }
 }
 
 impl World {
@@ -58,7 +75,7 @@ impl World {
         if rng.chance(0.2) {
             swarm.checkpoints = CheckpointLimits {
                 memory_budget: MEMORY_BUDGET,
-                memory_used: || MEMORY_USED.get(),
+                memory_used: || MEMORY.with_borrow(MemorySample::used_bytes),
                 dirty_bytes_max: MEMORY_BUDGET / 12,
                 ..CheckpointLimits::default()
             };
@@ -76,12 +93,10 @@ impl World {
         volume.used_bytes.set(machine.disk.allocated_bytes());
         volume.page_limit.set(machine.page_limit.unwrap_or(disk_limit));
         if self.swarm.checkpoints.memory_budget == MEMORY_BUDGET {
-            MEMORY_USED.set(process.core.apply.machine().resident_bytes());
-            if MEMORY_USED.get() > MEMORY_BUDGET + MEMORY_TOLERANCE {
-                self.fail(format!(
-                    "46: node {node} holds {} bytes, and its budget is {MEMORY_BUDGET}",
-                    MEMORY_USED.get()
-                ));
+            let resident_bytes = process.core.apply.machine().resident_bytes();
+            MEMORY.set(MemorySample { resident_bytes, log_bytes: volume.log_bytes.read(), volume });
+            if resident_bytes > MEMORY_BUDGET + MEMORY_TOLERANCE {
+                self.fail(format!("46: node {node} holds {resident_bytes} bytes, and its budget is {MEMORY_BUDGET}"));
             }
         }
     }

@@ -16,8 +16,6 @@ use crate::message::{FrozenState, ResultSlot};
 /// How many times the state is measured while the log grows by `CheckpointLimits::log_allowance_bytes`. While memory is low, it is
 /// measured after every batch.
 const SAMPLES_PER_ALLOWANCE: u64 = 64;
-/// After a checkpoint has ended a lack of memory, batches wait at most this long for eviction.
-const EVICTION_WAIT_MAX: Nanos = Nanos(1_000_000_000);
 
 #[derive(Default)]
 pub(super) struct Checkpoints {
@@ -37,8 +35,6 @@ pub(super) struct Checkpoints {
     pub is_progress_unsent: bool,
     /// When changed leaves were last sent to the storage stage.
     last_collection_at: Nanos,
-    /// Until this time, batches wait while the memory exceeds the budget.
-    eviction_deadline: Nanos,
     replay: Replay,
     /// Requests that wait for the end of a command which may roll back.
     pub deferred_requests: VecDeque<StateRequest>,
@@ -151,23 +147,13 @@ impl Apply {
         }
     }
 
-    fn is_over_budget(&self) -> bool {
-        let limits = &self.checkpoint_config.limits;
-        // Simulations set the budget to 0 in order to evict all leaves.
-        limits.memory_budget > 0 && limits.excess_bytes() > limits.memory_budget / 16
-    }
-
     /// Whether the budget is used up, and no checkpoint can free memory, for example because the disk is full.
     fn is_out_of_memory(&self) -> bool {
-        self.checkpoints.dirty_limit == Some(u64::MAX) && self.is_over_budget()
-    }
-
-    /// A node that was out of memory has a backlog of batches. It must evict before it applies them.
-    pub(super) fn set_dirty_limit(&mut self, bytes: u64) {
-        if self.is_out_of_memory() {
-            self.checkpoints.eviction_deadline = self.now.plus(EVICTION_WAIT_MAX);
-        }
-        self.checkpoints.dirty_limit = Some(bytes);
+        let limits = &self.checkpoint_config.limits;
+        // Simulations set the budget to 0 in order to evict all leaves.
+        self.checkpoints.dirty_limit == Some(u64::MAX)
+            && limits.memory_budget > 0
+            && limits.excess_bytes() > limits.memory_budget / 16
     }
 
     /// Whether the next batch must wait for the storage stage.
@@ -176,7 +162,6 @@ impl Apply {
         let is_over_limit = progress.is_memory_low && dirty_limit.is_some_and(|limit| progress.dirty.bytes >= limit);
         // Without its history, the node can write no checkpoint until it has reached the drop.
         let is_over_limit = is_over_limit || self.is_out_of_memory() && self.losses.drops.is_empty();
-        let is_over_limit = is_over_limit || self.now < self.checkpoints.eviction_deadline && self.is_over_budget();
         // A checkpoint that cannot begin yet needs the next batch.
         *awaits_continue || is_over_limit && begin_after.is_none() && self.is_between_batches()
     }

@@ -64,7 +64,7 @@ impl Apply {
                 saved_tables.commit(&mut *self.machine, reader);
                 self.paging.resume_eviction();
             }
-            StateRequest::DirtyLimit(bytes) => self.set_dirty_limit(bytes),
+            StateRequest::DirtyLimit(bytes) => self.checkpoints.dirty_limit = Some(bytes),
             StateRequest::Install { leaves, offsets } => {
                 // A long command keeps the views open.
                 leaves.install(if self.cursor.is_in_progress {
