@@ -269,7 +269,7 @@ impl Plan {
         let key_size = args.key_size.unwrap_or(prefix.len() + KEY_DIGITS.max(min_key_digits));
         // A scripted workload runs in this process, and a load with few connections uses only the first hosts.
         let mut load_hosts = if job.is_some() { LoadHosts::Local } else { target_args.load_hosts.clone() };
-        if let LoadHosts::Ssh(hosts) = &mut load_hosts {
+        if let LoadHosts::Listed(hosts) = &mut load_hosts {
             hosts.truncate((args.conns / (args.procs * args.threads).max(1)).max(1));
         }
         let plan = Plan {
@@ -289,7 +289,7 @@ impl Plan {
             depth: args.depth,
             watchers: args.watchers.unwrap_or(0),
             threads: args.threads,
-            procs: args.procs * if let LoadHosts::Ssh(hosts) = &load_hosts { hosts.len() } else { 1 },
+            procs: args.procs * if let LoadHosts::Listed(hosts) = &load_hosts { hosts.len() } else { 1 },
             load_hosts,
             realtime: args.realtime,
             rate: args.rate,

@@ -1,6 +1,7 @@
-//! Compares two systems, A and B, in interleaved runs (A B B A). Each pair of runs gives a ratio A/B for each metric. A system that
-//! loadgen starts gets empty data directories for every run.
+//! Compares two systems, A and B, in interleaved runs (A B B A) or at the same time. Each pair of runs gives a ratio A/B for each
+//! metric. A system that loadgen starts gets empty data directories for every run.
 
+mod start_gate;
 mod verdict;
 
 use std::path::PathBuf;
@@ -8,14 +9,17 @@ use std::path::PathBuf;
 use anyhow::{Result, anyhow, ensure};
 use clap::ValueEnum;
 use serde_json::{Value, json};
+use start_gate::StartGate;
 use verdict::{Ratio, Verdict};
 
 use super::args::MeasureArgs;
 use super::cluster;
 use super::folder::{ResultsDir, write_text};
-use super::measure::measure;
-use crate::cluster::system::{NODES_MAX, System};
-use crate::hosts::inventory::{HostArgs, Inventory};
+use super::measure::{Outcome, measure, measure_with};
+use crate::cluster::deployment::Deployment;
+use crate::cluster::system::{NODES_MAX, PORTS_PER_NODE, System};
+use crate::hosts::Host;
+use crate::hosts::inventory::{HostArgs, Inventory, LoadHosts};
 use crate::plan::args::TargetArgs;
 use crate::plan::{Plan, workload};
 use crate::results::report::{self, Summary, VERDICTS_FILE};
@@ -59,6 +63,9 @@ pub struct CompareArgs {
     /// Pairs of runs, in the order A B B A
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..))]
     pairs: u16,
+    /// Run A and B at the same time, so that a noisy machine disturbs both alike. This suits two builds of one system
+    #[arg(long, conflicts_with_all = ["ladder", "history", "fault", "fault_at"])]
+    together: bool,
     /// Exit with status 6 if A is worse than B by more than this, and with 7 if the noise is too large to tell
     #[arg(long, value_name = "PERCENT")]
     max_regression: Option<f64>,
@@ -108,6 +115,10 @@ impl CompareArgs {
             target.system = Some(System { tls: self.tls, nodes: self.nodes.unwrap_or(system.nodes), ..system });
         }
         let plan = Plan::from_args(&target, &self.measure.load_args())?;
+        ensure!(
+            !self.together || plan.job.is_none() && plan.default_fault.is_none(),
+            "--together supports only read/write workloads without faults"
+        );
         let is_temporary = matches!(
             self.measure.fault.fault.or(plan.default_fault),
             None | Some(FaultKind::Pause | FaultKind::Partition)
@@ -149,6 +160,10 @@ impl CompareArgs {
         Ok([a, b])
     }
 
+    fn order(&self) -> &str {
+        if self.together { "at the same time" } else { "in the order A B B A" }
+    }
+
     fn workload(&self) -> &str {
         self.measure.load.workload.as_deref().unwrap_or("load")
     }
@@ -176,11 +191,15 @@ struct Comparison<'a> {
 
 pub fn run_command(args: &CompareArgs) -> Result<Exit, Failure> {
     let sides = args.sides().or_exit(Exit::Usage)?;
-    let inventory = Inventory::connect(&args.hosts, sides.iter().any(|side| side.target.system.is_some()))?;
+    let mut inventory = Inventory::connect(&args.hosts, sides.iter().any(|side| side.target.system.is_some()))?;
+    if args.together && matches!(inventory.load, LoadHosts::Local) {
+        // Each load gets a process of its own, so that its CPU time can be measured.
+        inventory.load = LoadHosts::Listed(vec![Host::local()]);
+    }
     let (a, b, name) = (&sides[0].label, &sides[1].label, args.workload());
     let description = workload::find(name).map_or("custom workload", |workload| workload.description);
     let series = json!({
-        "title": format!("{a} against {b}: {name}"), "about": format!("A is {a}, B is {b}; runs in the order A B B A."),
+        "title": format!("{a} against {b}: {name}"), "about": format!("A is {a}, B is {b}; runs {}.", args.order()),
         "systems": [a, b], "workloads": [{ "name": name, "of": name, "what": description }],
     });
     let folder = args
@@ -197,24 +216,56 @@ pub fn run_command(args: &CompareArgs) -> Result<Exit, Failure> {
     comparison.finish(abort_reason).or_exit(Exit::Partial)
 }
 
+/// A side whose servers are running.
+struct PreparedRun {
+    target: TargetArgs,
+    dir: Option<PathBuf>,
+    _cluster: Option<Deployment>,
+}
+
 impl Comparison<'_> {
     fn run_pair(&mut self) -> Result<(), Failure> {
-        let (mut pair, round) = ([Value::Null, Value::Null], self.pairs.len() + 1);
         // The order alternates, so that a gradual change in the machine's speed favours neither system.
-        for index in [1 - round % 2, round % 2] {
-            let Side { label, target, .. } = &self.sides[index];
-            let cluster = target.system.as_ref().map(|system| cluster::start(system, &self.inventory)).transpose()?;
-            if let Some((folder, cluster)) = self.folder.as_mut().zip(cluster.as_ref()) {
-                folder.add_version(label, cluster).or_exit(Exit::Partial)?;
-            }
-            let target = cluster::attach(target, &self.inventory, cluster.as_ref()).or_exit(Exit::Usage)?;
-            let dir = self.folder.as_ref().map(|folder| folder.run_dir(self.args.workload(), label, round));
-            let outcome = measure(&target, &self.args.measure, dir.as_deref())?;
-            cluster::check_interrupt()?;
-            (pair[index], self.exit) = (outcome.json, self.exit.or_worse(outcome.exit));
-        }
-        self.pairs.push(pair);
+        let first = self.pairs.len() % 2;
+        let mut outcomes = match self.args.together {
+            true => self.run_together(first, 1 - first)?,
+            false => [self.run_alone(first)?, self.run_alone(1 - first)?],
+        };
+        cluster::check_interrupt()?;
+        outcomes.rotate_left(first);
+        self.exit = outcomes.iter().fold(self.exit, |exit, outcome| exit.or_worse(outcome.exit));
+        self.pairs.push(outcomes.map(|outcome| outcome.json));
         Ok(())
+    }
+
+    fn prepare(&mut self, index: usize, port_offset: u16) -> Result<PreparedRun, Failure> {
+        cluster::check_interrupt()?;
+        let Side { label, target, .. } = &self.sides[index];
+        let inventory = Inventory { first_port: self.inventory.first_port + port_offset, ..self.inventory.clone() };
+        let cluster = target.system.as_ref().map(|system| cluster::start(system, &inventory)).transpose()?;
+        if let Some((folder, cluster)) = self.folder.as_mut().zip(cluster.as_ref()) {
+            folder.add_version(label, cluster).or_exit(Exit::Partial)?;
+        }
+        let target = cluster::attach(target, &inventory, cluster.as_ref()).or_exit(Exit::Usage)?;
+        let dir = self.folder.as_ref().map(|folder| folder.run_dir(self.args.workload(), label, self.pairs.len() + 1));
+        Ok(PreparedRun { target, dir, _cluster: cluster })
+    }
+
+    fn run_alone(&mut self, index: usize) -> Result<Outcome, Failure> {
+        let run = self.prepare(index, 0)?;
+        measure(&run.target, &self.args.measure, run.dir.as_deref())
+    }
+
+    fn run_together(&mut self, first: usize, second: usize) -> Result<[Outcome; 2], Failure> {
+        let port_offset = self.sides[first].target.system.as_ref().map_or(0, |system| system.nodes * PORTS_PER_NODE);
+        let (runs, args) = ([self.prepare(first, 0)?, self.prepare(second, port_offset)?], &self.args.measure);
+        let measure =
+            |run: &PreparedRun, mut gate: StartGate| measure_with(&run.target, args, run.dir.as_deref(), &mut gate);
+        let [first_gate, second_gate] = StartGate::pair();
+        std::thread::scope(|scope| {
+            let thread = scope.spawn(|| measure(&runs[1], second_gate));
+            Ok([measure(&runs[0], first_gate)?, thread.join().expect("a run does not panic")?])
+        })
     }
 
     fn figure(&self, metric: &str, is_higher_better: Option<bool>) -> Option<(Value, Option<Verdict>)> {
@@ -267,8 +318,11 @@ impl Comparison<'_> {
         let verdicts =
             json!({ "figures": rows, "notes": notes, "invalid": self.exit == Exit::Invalid, "partial": abort_reason });
         let (a, b, count, secs) = (&args.a, &args.b, self.pairs.len(), self.sides[0].plan.secs);
-        let text =
-            format!("A is `{a}`, B is `{b}`: {count} pairs of {secs} s.\n\n{}", report::verdicts_table(&verdicts));
+        let text = format!(
+            "A is `{a}`, B is `{b}`: {count} pairs of {secs} s, {}.\n\n{}",
+            args.order(),
+            report::verdicts_table(&verdicts)
+        );
         let mut json = verdicts.clone();
         json["pairs"] = self.pairs.iter().map(|[a, b]| json!({ "a": a, "b": b })).collect();
         super::print_result(args.json, &json, &text);

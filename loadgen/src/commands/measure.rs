@@ -12,6 +12,7 @@ use super::ladder;
 use crate::check::verify;
 use crate::jobs;
 use crate::load::measurement::{Ceiling, Measurement};
+use crate::load::observer::RunObserver;
 use crate::load::progress::Progress;
 use crate::load::{ceiling, run};
 use crate::plan::Plan;
@@ -35,6 +36,16 @@ pub fn save_results(dir: Option<&Path>, write: impl FnOnce(&Path) -> io::Result<
 }
 
 pub fn measure(target: &TargetArgs, args: &MeasureArgs, dir: Option<&Path>) -> Result<Outcome, Failure> {
+    measure_with(target, args, dir, &mut Progress::new())
+}
+
+/// Like `measure`, with another observer for a plain load.
+pub fn measure_with(
+    target: &TargetArgs,
+    args: &MeasureArgs,
+    dir: Option<&Path>,
+    observer: &mut dyn RunObserver,
+) -> Result<Outcome, Failure> {
     let plan = Plan::from_run_args(target, &args.load_args(), &args.fault, args.check);
     let plan = plan.and_then(run::choose_servers).or_exit(Exit::Usage)?;
     if let Some(dir) = dir {
@@ -52,7 +63,7 @@ pub fn measure(target: &TargetArgs, args: &MeasureArgs, dir: Option<&Path>) -> R
     }
     let temp_dir = (args.check && args.history.is_none()).then(tempfile::tempdir).transpose().or_exit(Exit::Usage)?;
     let history_path = args.history.clone().or(temp_dir.as_ref().map(|dir| dir.path().join("history.jsonl")));
-    let mut measurement = Measurement { ceiling, ..run::run(&plan, history_path.as_deref(), &mut Progress::new())? };
+    let mut measurement = Measurement { ceiling, ..run::run(&plan, history_path.as_deref(), observer)? };
     let report = history_path.as_ref().and_then(|path| {
         let result = match measurement.workers.iter().find(|worker| worker.failure.is_some()) {
             Some(worker) => Err(anyhow!("the part from {} is incomplete", worker.host)),

@@ -21,7 +21,7 @@ pub struct HostArgs {
     #[arg(long, value_name = "FILE")]
     pub inventory: Option<PathBuf>,
     /// The first port of the servers that loadgen starts. Each node takes ten
-    #[arg(long, value_name = "PORT", default_value_t = 25600, value_parser = clap::value_parser!(u16).range(1..65000))]
+    #[arg(long, value_name = "PORT", default_value_t = 25600, value_parser = clap::value_parser!(u16).range(1..64500))]
     pub first_port: u16,
     #[command(flatten)]
     pub ssh: SshArgs,
@@ -59,13 +59,13 @@ impl ServerEntry {
 pub enum LoadHosts {
     #[default]
     Local,
-    Ssh(Vec<Arc<Host>>),
+    Listed(Vec<Arc<Host>>),
     /// The other pods of a Kubernetes Job connect to this listener.
     Pods(Arc<TcpListener>),
 }
 
 /// The connected hosts.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Inventory {
     pub servers: Vec<(Arc<Host>, IpAddr)>,
     pub load: LoadHosts,
@@ -96,14 +96,14 @@ impl Inventory {
         if starts_servers && servers.is_empty() {
             servers.push((Host::connect(None, &ssh).or_exit(Exit::CannotConnect)?, Ipv4Addr::LOCALHOST.into()));
         }
-        let load = if hosts.is_empty() { LoadHosts::Local } else { LoadHosts::Ssh(hosts) };
+        let load = if hosts.is_empty() { LoadHosts::Local } else { LoadHosts::Listed(hosts) };
         Ok(Inventory { servers, load, network_command: network, first_port: args.first_port, ssh })
     }
 
     /// The contents of `env.json`: the first server's machine, and how many machines take part.
     pub fn describe(&self) -> Result<serde_json::Value> {
         let local_host = [Host::local()];
-        let load_hosts = if let LoadHosts::Ssh(hosts) = &self.load { &hosts[..] } else { &local_host };
+        let load_hosts = if let LoadHosts::Listed(hosts) = &self.load { &hosts[..] } else { &local_host };
         let hosts = Vec::from_iter(self.servers.iter().map(|(host, _)| host).chain(load_hosts));
         let mut env: serde_json::Value = hosts[0].call(super::agent::Request::Describe)?;
         env["machines"] =

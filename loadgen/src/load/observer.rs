@@ -5,6 +5,9 @@ use crate::plan::Plan;
 
 /// Receives the statistics of each second of a run, for example to display progress.
 pub trait RunObserver {
+    /// Called when the keys are preloaded. The load begins when this returns.
+    fn on_ready(&mut self) {}
+
     fn on_second(&mut self, plan: &Plan, elapsed_secs: u64, stats: &Stats);
 }
 

@@ -82,6 +82,7 @@ fn coordinate(
         }
     }
     let watchers = WatcherPool::start(plan, clock);
+    observer.on_ready();
     let warmup_start = clock.now() + processes.map_or(20 * MILLI, |pool| 100 * MILLI + 2 * pool.longest_round_trip);
     let (start, end) = (warmup_start + plan.warmup * SECOND, warmup_start + (plan.warmup + plan.secs) * SECOND);
     gap_tracker.on_write(start);

@@ -153,7 +153,7 @@ impl ProcessPool {
         let connections = match &plan.load_hosts {
             LoadHosts::Local if plan.procs == 1 => return Ok(None),
             LoadHosts::Local => start_on(&[Host::local()])?,
-            LoadHosts::Ssh(hosts) => start_on(hosts)?,
+            LoadHosts::Listed(hosts) => start_on(hosts)?,
             LoadHosts::Pods(listener) => accept_pods(listener, plan.procs)?,
         };
         let mut proxies = Vec::new();

@@ -93,6 +93,11 @@ fn ladder_finds_the_highest_passing_rate_or_none() {
 
 #[test]
 fn compare_results_can_be_reported() {
+    compare_and_report(&[], "A B B A");
+    compare_and_report(&["--together"], "at the same time");
+}
+
+fn compare_and_report(flags: &[&str], order: &str) {
     let scratch_dir = tempfile::tempdir().expect("scratch");
     let servers = ["zk", "consul"].map(|protocol| {
         let null_server = NullServer::start(protocol);
@@ -108,6 +113,7 @@ fn compare_results_can_be_reported() {
             .args(["compare", "--a", &servers[0].1, "--b", &servers[1].1, "--pairs", "1", "--secs", "1"])
             .args(["--warmup", "0", "--keys", "50", "--conns", "2", "--depth", "2", "--results"])
             .arg(&dir)
+            .args(flags)
             .output()
             .expect("loadgen runs")
     };
@@ -115,7 +121,7 @@ fn compare_results_can_be_reported() {
     let stdout = String::from_utf8_lossy(&output.stdout);
     // Exit code 5 is acceptable, because the client may be the bottleneck against null servers.
     assert!(matches!(output.status.code(), Some(0 | 5)), "{output:?}");
-    assert!(stdout.contains("cannot tell"), "{stdout}");
+    assert!(stdout.contains("cannot tell") && stdout.contains(order), "{stdout}");
     for run in ["zk/1", "consul/1"] {
         assert!(dir.join("runs/load").join(run).join("result.json").exists(), "{run}");
     }
