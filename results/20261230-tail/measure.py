@@ -131,7 +131,7 @@ def start_etcd():
             subprocess.run(f"scripts/peers stop etcd --data {data}".split(), stdout=subprocess.DEVNULL)
 
 
-def writes():
+def writes(rates=(10_000, 50_000)):
     with start("quorate") as cluster:
         highest = cluster.run("", 15)
     emit(load="closed", **highest)
@@ -139,13 +139,17 @@ def writes():
     for number in ROUNDS:
         for system in ["quorate", "hollow"]:
             with start(system) as cluster:
-                for name, load in {"10000": open_loop(10_000), "50000": open_loop(50_000), "half": half}.items():
+                for name, load in ({str(rate): open_loop(rate) for rate in rates} | {"half": half}).items():
                     emit(round=number, load=name, **cluster.run(load, action=cluster.checkpoint))
         with start("quorate") as cluster:
             emit(round=number, load="half-new", **cluster.run(half, action=cluster.checkpoint))
         if rivals := os.environ.get("RIVALS"):
             for line in subprocess.check_output([rivals, str(SECONDS)]).splitlines():
                 emit(round=number, **json.loads(line))
+
+
+def high_rates():
+    writes([50_000])
 
 
 def run_rival(system):
