@@ -57,6 +57,18 @@ def targets():
     yield "p99 of a typical second at 10,000 writes/s, in the first ten over later", None, first / later
 
 
+def repeated_targets():
+    for load, floor, wanted in [("50000", "50000", 1.2), ("half-new", "half", 2), ("half", "half", 2)]:
+        yield f"p99.9 over the hollow cluster's: {load}", wanted, figure("writes-xeon", P999, load) / figure("writes-xeon", P999, floor, "hollow")
+    yield "slowest HashKV of 1 GB, s", 10, figure("hashes-xeon", "request_s", "hash", summary=max)
+    yield "p99.9 beside HashKV over that without", 2, figure("hashes-xeon", P999, "hash") / figure("hashes-xeon", P999, "alone")
+    before, now = (figure("throughput-xeon", "ops_per_s", "closed", commit) for commit in ["c090834c", "3e5d6ca7"])
+    yield "writes/s before this work over those after it", 1.03, before / now
+    yield "slowest write of all rounds while 1.5 M keys are deleted, ms", 50, figure("deletion-xeon", "max_us", "delete", summary=max) / 1000
+    ours, *others = (figure("starts-xeon", "ready_s", "kill", system) for system in ["quorate-1", "zookeeper", "etcd"])
+    yield "time until ready after a kill, over the better of ZooKeeper and etcd", 1, ours / min(others)
+
+
 def table(title, columns, rows):
     cell = lambda value: "" if value is None else f"{value:,.{2 * (value < 100)}f}" if isinstance(value, float) else str(value)
     lines = [columns, ["---"] * len(columns), *rows]
@@ -69,7 +81,8 @@ def verdict(what, wanted, value, floor=None):
 
 
 text = "# Tables\n\n[tables.py](tables.py) writes this page, and [the README](README.md) explains it.\n"
-text += table("Targets", ["what", "at most", "measured", "hollow cluster", "result"], [verdict(*target) for target in targets()])
+for title, rows in [("Targets", targets()), ("Targets with a later release build on the Xeon", repeated_targets())]:
+    text += table(title, ["what", "at most", "measured", "hollow cluster", "result"], [verdict(*target) for target in rows])
 for file, load in sorted({(file, row["load"]) for file in ["causes", "rotated-unpaused", "rotated"] for row in FILES[file]}):
     causes, counts = [cause for row in FILES[file] if row["load"] == load for cause in row["tail"] or []], Counter()
     for cause in causes:
