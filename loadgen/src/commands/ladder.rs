@@ -1,6 +1,6 @@
 //! Finds the highest rate that meets a latency objective. A closed-loop run measures the maximum throughput. A series of
 //! open-loop runs at increasing fractions of that throughput, the "ladder", then gives the latency curve. Finally, a few
-//! bisection steps narrow the interval between the last passing rate and the first failing rate.
+//! bisection steps narrow the interval between the highest passing rate and the failing rate above it.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -19,9 +19,8 @@ use crate::load::run;
 use crate::plan::Plan;
 use crate::results;
 use crate::results::output;
-use crate::types::Exit;
+use crate::types::{Exit, LADDER_FRACTIONS};
 
-const RATE_FRACTIONS: [f64; 7] = [0.1, 0.25, 0.5, 0.7, 0.8, 0.9, 0.95];
 const BISECTION_STEPS: usize = 3;
 const INVALID_REASON: &str = "the result depends on a step in which the client was too slow";
 
@@ -88,7 +87,10 @@ pub fn find_max_rate(
         results::write(&dir, plan, measurement, json).err().map(|error| format!("{}: {error}", dir.display()))
     };
     partial_reasons.extend(save_step(plan, &closed_loop_measurement, &closed_loop_json, "closed"));
-    let mut try_rate = |rate: f64, steps: &mut Vec<RateStep>, partial_reasons: &mut Vec<String>| -> Option<bool> {
+    let try_rate = |rate: f64| -> Option<bool> {
+        if !partial_reasons.is_empty() || rate == 0.0 {
+            return None;
+        }
         let step_plan = Plan { rate, preload: false, ..plan.clone() };
         let measurement = match run::run(&step_plan, None, observer) {
             Ok(measurement) => measurement,
@@ -119,36 +121,32 @@ pub fn find_max_rate(
         steps.push(RateStep { rate, json, misses, is_invalid: !problems.invalid_reasons.is_empty() });
         (!should_stop).then_some(meets_objective)
     };
-    let (mut passing_rate, mut failing_rate) = (0.0, max_rate);
-    let mut miss_count = 0;
-    if partial_reasons.is_empty() && max_rate > 0.0 {
-        for fraction in RATE_FRACTIONS {
-            let rate = round_rate(max_rate * fraction);
-            let Some(meets_objective) = try_rate(rate, &mut steps, &mut partial_reasons) else { break };
-            match (miss_count, meets_objective) {
-                (0, true) => passing_rate = rate,
-                (0, false) => failing_rate = rate,
-                _ => {}
-            }
-            miss_count += usize::from(!meets_objective);
-            if miss_count == 2 {
-                break; // Two rates have missed the objective, so skip the higher rates.
-            }
-        }
-        for _ in 0..BISECTION_STEPS {
-            if !partial_reasons.is_empty() {
-                break;
-            }
-            let middle_rate = round_rate((passing_rate + failing_rate) / 2.0);
-            match try_rate(middle_rate, &mut steps, &mut partial_reasons) {
-                Some(true) => passing_rate = middle_rate,
-                Some(false) => failing_rate = middle_rate,
-                None => break,
-            }
-        }
-    }
+    let passing_rate = search(max_rate, try_rate);
     steps.sort_by(|a, b| a.rate.total_cmp(&b.rate));
     Ok(report(plan, objective, max_rate, passing_rate, steps, closed_loop_json, partial_reasons))
+}
+
+/// Returns the highest rate for which `try_rate` has returned true, or 0. A result of `None` ends the search.
+fn search(max_rate: f64, mut try_rate: impl FnMut(f64) -> Option<bool>) -> f64 {
+    let (mut passing_rate, mut failing_rate) = (0.0, None);
+    for rate in LADDER_FRACTIONS.map(|fraction| round_rate(max_rate * fraction)) {
+        match try_rate(rate) {
+            // One stall of the machine can fail any step, so a success overrides the failure below it.
+            Some(true) => (passing_rate, failing_rate) = (rate, None),
+            Some(false) if failing_rate.is_none() => failing_rate = Some(rate),
+            Some(false) => break,
+            None => return passing_rate,
+        }
+    }
+    for _ in 0..BISECTION_STEPS {
+        let rate = round_rate(f64::midpoint(passing_rate, failing_rate.unwrap_or(max_rate)));
+        match try_rate(rate) {
+            Some(true) => passing_rate = rate,
+            Some(false) => failing_rate = Some(rate),
+            None => break,
+        }
+    }
+    passing_rate
 }
 
 /// Rounds a rate before it is tried, so that the reported rate equals the tested rate.
@@ -182,7 +180,7 @@ fn report(
     }
     // A run in which loadgen itself was too slow invalidates the result only if the result depends on that run.
     let is_invalid =
-        steps.iter().any(|step| step.is_invalid && step.rate <= passing_rate.max(max_rate * RATE_FRACTIONS[0]));
+        steps.iter().any(|step| step.is_invalid && step.rate <= passing_rate.max(max_rate * LADDER_FRACTIONS[0]));
     let best_rate = if passing_rate > 0.0 { output::round(passing_rate) } else { Value::Null };
     let _ = match passing_rate > 0.0 {
         true => writeln!(text, "highest rate found that meets {}: {passing_rate:.0}/s", objective.text),
@@ -203,6 +201,13 @@ fn report(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_failed_step_does_not_decide_the_result() {
+        for stalled_rate in [0.0, 100.0, 500.0] {
+            assert_eq!(search(1000.0, |rate| Some(rate <= 760.0 && rate != stalled_rate)), 750.0);
+        }
+    }
 
     #[test]
     fn the_required_rate_allows_for_requests_in_flight_at_the_end() {

@@ -76,11 +76,9 @@ fn ladder_finds_the_highest_passing_rate_or_none() {
     let result = json(&run("consul", &null_server.address, &flags));
     let (max_rate, best_rate) = (result["closed_ops_per_s"].as_f64(), result["within_per_s"].as_f64());
     let steps = result["steps"].as_array().expect("a list");
-    let steps_where = |passed: bool| steps.iter().filter(move |step| step["kept"] == passed);
     let rate = |step: &serde_json::Value| step["rate"].as_f64().expect("a number");
     // Derive the expected rate from the steps' own results, because on a busy machine every step may miss the latency objective.
-    let lowest_failing_rate = steps_where(false).map(rate).fold(f64::INFINITY, f64::min);
-    let expected_rate = steps_where(true).map(rate).filter(|rate| *rate < lowest_failing_rate).reduce(f64::max);
+    let expected_rate = steps.iter().filter(|step| step["kept"] == true).map(rate).reduce(f64::max);
     assert_eq!(best_rate, expected_rate, "{result}");
     assert!(best_rate < max_rate && steps.len() > 2, "{best_rate:?} of {max_rate:?}");
     assert!(steps.iter().all(|step| (step["kept"] == true) == step["misses"].as_array().is_some_and(Vec::is_empty)));

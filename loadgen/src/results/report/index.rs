@@ -64,7 +64,8 @@ fn overview(intro: &str, folders: &[ResultsFolder]) -> String {
         let _ = writeln!(text, "\n## [{}]({name}/README.md)\n", folder.series.title);
         let run_count: usize = folder.cells.iter().map(|cell| cell.runs.len()).sum();
         let (command, date) = (&folder.series.command, &folder.series.date);
-        let _ = writeln!(text, "`{command}`, {date}, {run_count} runs.\n\n{}", provenance(folder));
+        let separator = if date.is_empty() { "" } else { ", " };
+        let _ = writeln!(text, "`{command}`, {date}{separator}{run_count} runs.\n\n{}", provenance(folder));
         if !folder.series.claims.is_empty() {
             let _ = writeln!(text, "\n{}", tables::claims_table(folder).trim_end());
         }

@@ -26,7 +26,7 @@ pub const STYLE: &str = ".chart{--card:#f6f7f7;--ink:#1b2324;--soft:#5a6769;--ru
 /// These colours are readable on both light and dark backgrounds.
 const QUORATE_COLOURS: [&str; 4] = ["#2f81f7", "#2da44e", "#7d8590", "#17a2b8"];
 const PEER_COLOURS: [(&str, &str); 3] = [("zookeeper", "#b660cd"), ("etcd", "#d9730d"), ("consul", "#e5487a")];
-const OTHER_COLOURS: [&str; 4] = ["#7d8590", "#b08800", "#17a2b8", "#c4704f"];
+const OTHER_COLOURS: [&str; 5] = ["#7d8590", "#b08800", "#17a2b8", "#c4704f", "#6a9f1f"];
 
 /// The one-letter warning flags and their meanings. `e` and `n` occur only in the charts of `Topic::State`, and the others come
 /// from `tables::cell_flags`.

@@ -8,6 +8,7 @@ use crate::results::report::axis::Scale;
 use crate::results::report::folder::{Cell, ResultsFolder, Run, Summary, Workload};
 use crate::results::report::plot::{self, Line, LineStyle};
 use crate::results::report::tables::{self, format_number};
+use crate::types::LADDER_FRACTIONS;
 
 /// The plan fields in which workloads must agree to appear in the same chart of throughput over the connection count.
 const SWEEP_KEY_FIELDS: [&str; 9] =
@@ -58,6 +59,20 @@ impl<'a> WorkloadRuns<'a> {
     fn is_open_loop(&self) -> bool {
         self.plan_number("rate") > 0.0 || self.plan("phases").as_array().is_some_and(|phases| !phases.is_empty())
     }
+}
+
+/// The throughput and the p99 in milliseconds at one step of a ladder, if most rounds have reached that step.
+fn median_step(runs: &[&Run], fraction: f64) -> Option<(f64, f64)> {
+    let steps = Vec::from_iter(runs.iter().filter_map(|run| {
+        let rate = run.metric("closed_ops_per_s")? * fraction;
+        let has_rate = |step: &&Value| step["rate"].as_f64().is_some_and(|other| (other - rate).abs() < 0.01);
+        run.result["steps"].as_array()?.iter().find(has_rate)
+    }));
+    let median = |field: &str| {
+        let values = Vec::from_iter(steps.iter().filter_map(|step| step["result"][field].as_f64()));
+        Summary::from_values(&values).filter(|_| 2 * values.len() > runs.len()).map(|summary| summary.median)
+    };
+    Some((median("ops_per_s")?, median("p99_us")? / 1e3))
 }
 
 /// Groups the closed-loop workloads into sweeps: sets of workloads that have the same kind of load but different connection
@@ -170,26 +185,17 @@ impl ChartBuilder<'_> {
         })
     }
 
-    /// Plots the steps of `--ladder`. For each system, the round with the median result is drawn in full.
+    /// Plots the steps of `--ladder`. The steps of the bisection differ between rounds, and are omitted.
     fn ladder_chart(&self, row: &WorkloadRuns) -> Option<Figure> {
         let objective = row.first_run.result["objective"]["text"].as_str()?;
         let (mut lines, mut rows, mut flags) = (Vec::new(), Vec::new(), String::new());
         let best_rate = |run: &Run| run.metric("within_per_s").unwrap_or(0.0);
-        let point =
-            |step: &Value| Some((step["result"]["ops_per_s"].as_f64()?, step["result"]["p99_us"].as_f64()? / 1e3));
         for cell in &row.cells {
             let ((colour, line_style), mut runs) = (self.style(&cell.system), Vec::from_iter(cell.rounds()));
             runs.sort_by(|a, b| best_rate(a).total_cmp(&best_rate(b)));
-            for (rank, run) in runs.iter().enumerate() {
-                let points = run.result["steps"].as_array()?.iter().filter_map(point).collect();
-                let line_style = if rank == runs.len() / 2 { line_style } else { LineStyle::Faint };
-                lines.push(Line {
-                    name: self.system_label(&cell.system, &tables::cell_flags(cell)),
-                    colour,
-                    points,
-                    line_style,
-                });
-            }
+            let points = LADDER_FRACTIONS.iter().filter_map(|fraction| median_step(&runs, *fraction)).collect();
+            let name = self.system_label(&cell.system, &tables::cell_flags(cell));
+            lines.push(Line { name, colour, points, line_style });
             flags += &tables::cell_flags(cell);
             let cells = vec![cell.system.clone(), format_number(best_rate(runs[runs.len() / 2]))];
             rows.push(Row { cells, files: result_files(cell) });
@@ -200,7 +206,9 @@ impl ChartBuilder<'_> {
             is_representative: true,
             drawing: figure::draw_curves("operations a second", Vec::new(), ("p99 in ms", Scale::Log), lines)?,
             notes: vec![
-                format!("A curve ends where it misses {objective}. Thin lines are other rounds."),
+                format!(
+                    "Each dot is the median of the rounds. A curve ends after two misses of {objective}, or at 95 % of its highest rate."
+                ),
                 figure::flag_legend(&flags),
                 self.provenance.clone(),
             ],
@@ -290,7 +298,7 @@ impl ChartBuilder<'_> {
         Some(Figure {
             topic: Topic::Failover,
             title: format!("Gap in writes after {signal} of the leader"),
-            is_representative: signal == "SIGKILL" && dot_rows.len() > 1,
+            is_representative: signal == "SIGKILL" && dot_rows.iter().filter(|row| row.values.len() > 1).count() > 1,
             drawing: figure::dot_plot("longest time without an acknowledged write, ms", &dot_rows)?,
             notes: vec![
                 format!(
