@@ -152,27 +152,31 @@ def high_rates():
     writes([50_000])
 
 
-def run_rival(system):
+def run_rival(system, rate):
     with tempfile.TemporaryDirectory() as out:
         command = f"{BIN}/loadgen suite loadgen/suites/rivals.toml --results={out} --systems={system} --workloads=open-10k --max-rounds=1"
-        subprocess.run([*command.split(), "--", f"--secs={SECONDS}"], stdout=subprocess.DEVNULL)
+        subprocess.run([*command.split(), "--", f"--secs={SECONDS}", f"--rate={rate}"], stdout=subprocess.DEVNULL)
         result = json.loads(next(Path(out).rglob("result.json")).read_text())
     os.sync()
     return {"system": system} | {key: result.get(key) for key in KEPT}
 
 
-def rotated():
-    """10,000 writes/s. Each round begins with another system. The rivals get a warm-up, and the other clusters are new."""
+def rotated(rate=10_000):
+    """Each round begins with another system. The rivals get a warm-up, and the other clusters are new."""
     systems = ["quorate", "hollow", "dragonboat", "aeron"]
     for number in ROUNDS:
         for system in systems:
             if system in ["dragonboat", "aeron"]:
-                row = run_rival(system)
+                row = run_rival(system, rate)
             else:
                 with start(system) as cluster:
-                    row = cluster.run(open_loop(10_000) + " --realtime" + " --explain" * (system == "quorate"), action=cluster.checkpoint)
-            emit(round=number, load="10000", **row)
+                    row = cluster.run(open_loop(rate) + " --realtime" + " --explain" * (system == "quorate"), action=cluster.checkpoint)
+            emit(round=number, load=str(rate), **row)
         systems.append(systems.pop(0))
+
+
+def rotated_high():
+    rotated(50_000)
 
 
 def optimised():
@@ -254,6 +258,8 @@ def deletion():
         with start("quorate") as cluster:
             cluster.fill(1_500_000, 100)
             emit(round=number, load="delete", **cluster.run(open_loop(1000) + " --explain", action=delete))
+        with start("hollow") as cluster:
+            emit(round=number, load="delete", **cluster.run(open_loop(1000)))
 
 
 def hashes():

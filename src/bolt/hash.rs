@@ -7,48 +7,20 @@
 //! The hash is one CRC over the changes in the order of their revisions. CRCs can be combined, so the changes may arrive in any order.
 //! Only the CRC and the length of each value are kept and sorted. If even these exceed the memory, the caller makes several passes.
 
-use std::cmp::{Ordering, Reverse};
-use std::collections::BinaryHeap;
+mod sorter;
 
 use quorate_base::checksum::{crc32c, crc32c_append};
+use sorter::{SerialNumber, Sorter, Summary};
 
 use super::records::{Change, KEY, Revision};
 
 /// One call of `combine` covers about this many bytes. Each change counts as at least a thousandth of that.
 const STEP_BYTES: usize = 1 << 20;
 
-/// The revision, the argument `order` of `add`, and the sub-revision.
-type SortKey = (u64, SerialNumber, u32);
-
-/// The low half of a number. Two of them compare correctly if they differ by less than 2^31, as the changes of one revision do.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct SerialNumber(u32);
-
-impl Ord for SerialNumber {
-    fn cmp(&self, other: &SerialNumber) -> Ordering {
-        (self.0.wrapping_sub(other.0) as i32).cmp(&0)
-    }
-}
-
-impl PartialOrd for SerialNumber {
-    fn partial_cmp(&self, other: &SerialNumber) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-const IS_DELETION: u32 = 1 << 31;
+const IS_DELETION: u32 = 1;
 /// Marks a version at or below the compacted revision that is no longer current.
-const IS_SUPERSEDED: u32 = 1 << 30;
-
-/// The size of this type determines the number of passes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Summary {
-    revision: u64,
-    order: SerialNumber,
-    sub_revision: u32,
-    value_crc: u32,
-    value_len_and_flags: u32,
-}
+const IS_SUPERSEDED: u32 = 2;
+const FLAG_BITS: u32 = 2;
 
 #[derive(Debug)]
 pub struct HashKv {
@@ -57,11 +29,7 @@ pub struct HashKv {
     crc: u32,
     /// Whether any key exists at `revision`.
     has_live_key: bool,
-    summaries: BinaryHeap<Reverse<Summary>>,
-    summaries_max: usize,
-    /// This pass covers the changes from `start` up to `end`.
-    start: SortKey,
-    end: Option<SortKey>,
+    summaries: Sorter,
     /// The lowest revision and sub-revision that the next change can have.
     next_position: (u64, u64),
     buf: Vec<u8>,
@@ -91,65 +59,48 @@ impl HashKv {
             revision,
             crc: crc32c(KEY.as_bytes()),
             has_live_key: false,
-            summaries: BinaryHeap::new(),
-            summaries_max: (memory_bytes_max / size_of::<Summary>()).max(8),
-            start: SortKey::default(),
-            end: None,
+            summaries: Sorter::new(memory_bytes_max),
             next_position: (0, 0),
             buf: Vec::new(),
         }
     }
 
     pub fn memory_bytes(&self) -> usize {
-        self.summaries.capacity() * size_of::<Summary>()
+        self.summaries.memory_bytes()
     }
 
     /// Adds a change. `is_newest` says whether it wrote the version that its key has at the hashed revision. `order` sorts the changes
     /// of one revision. Their sub-revisions are raised where they would otherwise not increase.
     pub fn add(&mut self, change: &Change<'_>, order: u64, is_newest: bool) {
-        let key @ (revision, order, sub_revision) =
-            (change.revision.main, SerialNumber(order as u32), change.revision.sub as u32);
+        let key @ (revision, ..) = (change.revision.main, SerialNumber(order as u32), change.revision.sub as u32);
         // Skip a deletion at the compacted revision, because old etcd releases remove it and new releases keep it.
         if revision > self.revision || change.is_deletion && Some(revision) == self.compact_revision {
             return;
         }
         self.has_live_key |= is_newest;
-        if key < self.start || self.end.is_some_and(|end| key >= end) {
+        if !self.summaries.covers(key) {
             return;
         }
         self.buf.clear();
         change.put_value(&mut self.buf);
         let is_superseded = Some(revision) <= self.compact_revision && !is_newest;
         let flags = u32::from(change.is_deletion) * IS_DELETION + u32::from(is_superseded) * IS_SUPERSEDED;
-        let (value_crc, value_len_and_flags) = (crc32c(&self.buf), self.buf.len() as u32 | flags);
-        if self.summaries.len() > self.summaries_max / 2 {
-            self.summaries.reserve_exact(self.summaries_max - self.summaries.len());
-        }
-        self.summaries.push(Reverse(Summary { revision, order, sub_revision, value_crc, value_len_and_flags }));
-        if self.summaries.len() == self.summaries_max {
-            let (mut summaries, kept_count) =
-                (std::mem::take(&mut self.summaries).into_vec(), self.summaries_max / 8 * 7);
-            let Reverse(end) = *summaries.select_nth_unstable_by_key(kept_count, |summary| summary.0).1;
-            self.end = Some((end.revision, end.order, end.sub_revision));
-            summaries.truncate(kept_count);
-            self.summaries = summaries.into();
-        }
+        let (value_crc, value_len_and_flags) = (crc32c(&self.buf), (self.buf.len() as u32) << FLAG_BITS | flags);
+        self.summaries.push(Summary { key, value_crc, value_len_and_flags });
     }
 
     /// After all changes are added, hashes the next of them.
     pub fn combine(&mut self) -> HashStep {
         let mut bytes = 0;
         while bytes < STEP_BYTES {
-            let Some(Reverse(summary)) = self.summaries.pop() else {
-                let Some(end) = self.end.take() else { return HashStep::Done(self.crc) };
-                self.start = end;
-                return HashStep::NextPass;
+            let Some(summary) = self.summaries.pop() else {
+                return if self.summaries.begin_next_pass() { HashStep::NextPass } else { HashStep::Done(self.crc) };
             };
             let [is_deletion, is_superseded] =
                 [IS_DELETION, IS_SUPERSEDED].map(|flag| summary.value_len_and_flags & flag != 0);
-            let value_len = (summary.value_len_and_flags & !(IS_DELETION | IS_SUPERSEDED)) as usize;
+            let value_len = (summary.value_len_and_flags >> FLAG_BITS) as usize;
             bytes += (STEP_BYTES / 1000).max(value_len);
-            let (main, sub) = self.next_position.max((summary.revision, summary.sub_revision.into()));
+            let (main, sub) = self.next_position.max((summary.key.0, summary.key.2.into()));
             self.next_position = (main, sub + 1);
             // If no key exists at the hashed revision, etcd also hashes the superseded versions that it still stores.
             if !is_superseded || !self.has_live_key {

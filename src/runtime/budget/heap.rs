@@ -109,14 +109,14 @@ unsafe fn record_allocation(sign: i64, ptr: *mut u8, size: usize) {
     UNFLUSHED_BYTES.set(unflushed_bytes);
 }
 
-/// The system's allocator, with a count of the bytes in use.
+/// The system's allocator, with a count of the bytes in use. Its methods are not `#[inline]`, because they would then be compiled with
+/// the root crate, which the profile `release` does not optimise.
 pub struct CountingAllocator;
 
 // SAFETY: every block comes from `System`, which is glibc's allocator and frees a block without knowing its layout. A cached
 // block has been freed by its owner. The cache returns it once, and only for a layout whose size and alignment it satisfies.
 // These methods neither allocate recursively nor panic.
 unsafe impl GlobalAlloc for CountingAllocator {
-    #[inline]
     unsafe fn alloc(&self, mut layout: Layout) -> *mut u8 {
         if is_cacheable(layout.size()) {
             if let Some(address) = block_cache().take(layout) {
@@ -134,7 +134,6 @@ unsafe impl GlobalAlloc for CountingAllocator {
         }
     }
 
-    #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: as in `alloc`.
         unsafe {
@@ -144,7 +143,6 @@ unsafe impl GlobalAlloc for CountingAllocator {
         }
     }
 
-    #[inline]
     unsafe fn dealloc(&self, ptr: *mut u8, layout: Layout) {
         // SAFETY: the caller owns `ptr`, and the cache owns each of its blocks until it evicts that block.
         unsafe {
@@ -162,7 +160,6 @@ unsafe impl GlobalAlloc for CountingAllocator {
         }
     }
 
-    #[inline]
     unsafe fn realloc(&self, ptr: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         // SAFETY: the caller owns `ptr`, and guarantees that the new size is valid for its alignment.
         unsafe {
