@@ -246,6 +246,11 @@ impl Order {
         order
     }
 
+    #[cfg(feature = "testing")]
+    pub fn take_trace(&mut self) -> Vec<quorate_replica::TraceEvent> {
+        self.replica.take_trace()
+    }
+
     pub fn replica(&self) -> &Replica {
         &self.replica
     }

@@ -18,6 +18,7 @@ use crate::parts::{
 };
 use crate::peer::Peers;
 use crate::stats::ReplicaStats;
+use crate::trace::{Trace, TraceEvent};
 use crate::{Msg, Options, RecoveredState};
 
 /// An action that the replica's caller must carry out. The order of effects matters.
@@ -129,6 +130,7 @@ pub struct Replica {
     pub feature_level: u16,
     pub stats: ReplicaStats,
     pub(super) effects: Vec<Effect>,
+    pub(super) trace: Trace,
 }
 
 impl Replica {
@@ -176,6 +178,7 @@ impl Replica {
             feature_level: 1,
             stats: ReplicaStats::default(),
             effects: Vec::new(),
+            trace: Trace::default(),
             options,
         };
         replica.reset_election_timer(now);
@@ -310,10 +313,13 @@ impl Replica {
     /// Called when the store has written `hard_state` to the superblock.
     pub fn on_hard_state_saved(&mut self, now: Nanos, hard_state: &HardState) {
         self.promise.on_hard_state_saved(hard_state);
+        self.superblock.saved_config_index = hard_state.config_index;
         if self.disk.on_base_saved(hard_state.base.index) {
             self.update_durable();
         }
         if self.promise.is_durable() {
+            self.trace.record(|| TraceEvent::PromiseSaved);
+            self.trace.record(|| TraceEvent::Released);
             let (messages, pending_since) = self.promise.take_deferred();
             self.effects.extend(messages.into_iter().map(|(to, msg)| Effect::Send { to, msg }));
             if let Some(since) = pending_since
@@ -353,9 +359,11 @@ impl Replica {
                 | Msg::Membership { .. }
                 | Msg::MembershipRequest
         );
+        self.trace.record(|| TraceEvent::Queued(to, msg.clone()));
         if needs_promise && !self.promise.is_durable() {
             self.promise.defer_message(to, msg);
         } else {
+            self.trace.record(|| TraceEvent::Sent);
             self.effects.push(Effect::Send { to, msg });
         }
     }
@@ -363,6 +371,7 @@ impl Replica {
     /// Promises a higher epoch, and becomes a follower without a leader.
     pub(super) fn advance_epoch(&mut self, now: Nanos, epoch: Epoch) {
         self.promise.advance_epoch(now, epoch);
+        self.trace.record(|| TraceEvent::Promised(epoch));
         self.superblock.set_dirty();
         self.follower.begin_epoch();
         self.become_follower(now, None);
@@ -385,6 +394,7 @@ impl Replica {
         }
         self.fail_forwarded_reads();
         self.state = State::Follower { leader };
+        self.trace.record(|| TraceEvent::Followed);
         self.effects.push(Effect::BecameFollower { leader });
     }
 
@@ -424,6 +434,7 @@ impl Replica {
         assert!(!self.disk.is_truncating(), "batch {} is appended during a truncation", batch.index());
         let is_config = batch.has_flag(quorate_journal::flag::CONFIG);
         self.log.push(batch.clone());
+        self.trace.record(|| TraceEvent::Appended(*batch.header(), is_config.then(|| self.log.config().clone())));
         self.effects.push(Effect::Store(StoreIn::Append { epoch: self.promised(), batch }));
         self.stats.config_changes += is_config as u64;
     }
@@ -443,6 +454,7 @@ impl Replica {
         assert!(!self.is_leader(), "a leader truncates its own log");
         self.stats.truncations += 1;
         self.log.truncate(after);
+        self.trace.record(|| TraceEvent::Truncated(after));
         self.disk.begin_truncate(after);
         self.update_durable();
         self.effects.push(Effect::Store(StoreIn::Truncate { epoch: self.promised(), after }));
@@ -452,6 +464,7 @@ impl Replica {
         if commit > self.commit {
             assert!(commit <= self.log.last_index(), "the commit index {commit} is beyond the log");
             self.commit = commit;
+            self.trace.record(|| TraceEvent::Committed(commit));
             self.abandon_obsolete_install();
             self.effects.push(Effect::Committed(commit));
         }

@@ -6,6 +6,7 @@ use quorate_journal::message::{HardState, StoreIn};
 
 use crate::Msg;
 use crate::core::{Effect, Replica};
+use crate::trace::TraceEvent;
 
 impl Replica {
     /// Called when every batch up to `up_to` is on stable storage.
@@ -18,6 +19,7 @@ impl Replica {
     /// Recomputes the durable index after a write or a change of the log. A follower acknowledges any progress.
     pub(super) fn update_durable(&mut self) {
         if self.disk.update(self.log.first_missing()) {
+            self.trace.record(|| TraceEvent::Durable(self.disk.durable()));
             self.acknowledge_durable();
         }
     }
@@ -42,6 +44,7 @@ impl Replica {
                 Some(batch) => self.rewrite(batch), // The intact copy is in memory.
                 None => {
                     self.log.mark_unknown(index);
+                    self.trace.record(|| TraceEvent::Damaged(index));
                     self.step_down(now);
                     self.request_unknown_batch();
                 }
@@ -78,6 +81,7 @@ impl Replica {
     /// Writes an intact copy over a damaged batch.
     pub(super) fn repair(&mut self, batch: Batch) {
         self.log.resolve_unknown(&batch);
+        self.trace.record(|| TraceEvent::Repaired(*batch.header()));
         self.rewrite(batch);
     }
 
@@ -130,6 +134,7 @@ impl Replica {
         for batch in batches {
             if self.log.is_unknown(batch.index()) && self.log.matches_slot(batch) {
                 self.log.resolve_unknown(batch);
+                self.trace.record(|| TraceEvent::Repaired(*batch.header()));
                 self.log.finish_repair(batch.index());
                 self.update_durable();
             }

@@ -10,6 +10,7 @@ use quorate_journal::Batch;
 
 use crate::core::{Effect, Replica, State};
 use crate::report::{LogReport, SlotReport};
+use crate::trace::TraceEvent;
 use crate::{LastEntry, Msg, Vote};
 
 /// The candidate's state of one election.
@@ -199,9 +200,10 @@ impl Replica {
         assert!(!self.is_leader(), "a leader campaigns");
         let epoch = Epoch(self.promised().0 + 1);
         self.advance_epoch(now, epoch);
+        self.trace.record(|| TraceEvent::Campaigned);
         let is_resolve_only = !self.can_lead() && !self.can_lead_stateless();
         if !is_resolve_only {
-            self.promise.vote_for(now, self.member_id());
+            self.vote_for(now, self.member_id());
         }
         self.stats.elections += 1;
         self.state = State::Candidate(Ballot { epoch, is_resolve_only, is_transfer, ..Ballot::default() });
@@ -212,6 +214,12 @@ impl Replica {
         if self.is_stateless() {
             self.check_lost_state();
         }
+    }
+
+    /// Returns false if this node has already voted.
+    fn vote_for(&mut self, now: Nanos, candidate: MemberId) -> bool {
+        self.trace.record(|| TraceEvent::Voted(candidate));
+        self.promise.vote_for(now, candidate)
     }
 
     /// Counts the candidate's vote for itself. Called once the promise and the vote are durable.
@@ -259,7 +267,7 @@ impl Replica {
         // Check the old leader's lease again. The check above is skipped if another message has already raised the epoch.
         let can_vote = is_vote_available && is_leaderless && !is_lease_bound;
         let granted = epoch == self.promised() && !is_resolve_only && can_vote && self.is_up_to_date(last_entry);
-        if granted && self.promise.vote_for(now, from) {
+        if granted && self.vote_for(now, from) {
             self.superblock.set_dirty();
             self.reset_election_timer(now);
         }

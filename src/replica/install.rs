@@ -11,6 +11,7 @@ use quorate_journal::message::{Base, StoreIn};
 
 use crate::Msg;
 use crate::core::{Effect, Replica};
+use crate::trace::TraceEvent;
 
 /// The nominal size of a part of a delta. Offsets in messages advance by this amount for each part.
 pub const PART_BYTES: usize = 256 << 10;
@@ -265,6 +266,7 @@ impl Replica {
             self.stats.installs += 1;
             self.stats.refetches += u64::from(self.snapshots.on_state_installed());
             self.snapshots.insert(base);
+            self.trace.record(|| TraceEvent::Rebased { base, keeps_suffix: true });
             self.advance_commit(base.index);
             self.drop_leftovers(base.index);
             self.rebase(now, base);
@@ -324,7 +326,9 @@ impl Replica {
         self.effects.extend(obsolete_indexes.into_iter().map(Effect::RemoveSnapshot));
         self.drop_leftovers(base.index);
         self.log = super::log::Log::new(base, install.config_index, install.config);
+        self.trace.record(|| TraceEvent::Rebased { base, keeps_suffix: false });
         self.disk.on_log_reset(base.index);
+        self.trace.record(|| TraceEvent::Durable(base.index));
         self.follower.on_log_replaced();
         self.snapshots.replace_all(base);
         self.commit = self.commit.max(base.index);

@@ -48,6 +48,7 @@ mod snapshots;
 mod stats;
 #[cfg(test)]
 mod tests;
+mod trace;
 
 pub use claims::KeyReport;
 pub use hello::{HELLO_MAX, Hello, KeySignature};
@@ -61,5 +62,6 @@ pub use peer::ConfigVersion;
 pub use plan::PlanProgress;
 pub use report::{LogReport, SlotReport};
 pub use stats::ReplicaStats;
+pub use trace::TraceEvent;
 
 pub use self::core::{Effect, Replica};

@@ -6,6 +6,7 @@ use quorate_base::{Epoch, Index, Member, MemberId, Nanos};
 use crate::Msg;
 use crate::core::{Effect, Replica, State};
 use crate::peer::Peer;
+use crate::trace::TraceEvent;
 
 /// How long reads wait for confirmation by the fastest peers before the leader asks all peers.
 const BROADCAST_DELAY: Nanos = Nanos(2_000_000);
@@ -22,6 +23,9 @@ pub(super) struct PendingRead {
 impl Replica {
     /// Starts a linearizable read. It completes with `Effect::ReadReady` or `Effect::ReadFailed`.
     pub fn read(&mut self, now: Nanos, id: u64) {
+        if self.leader().is_some() {
+            self.trace.record(|| TraceEvent::ReadBegan(id));
+        }
         match self.leader() {
             Some(leader) if leader == self.options.node_id => self.enqueue_read(now, self.member_id(), id),
             Some(leader) => {
@@ -116,7 +120,14 @@ impl Replica {
         });
         self.stats.lease_reads += lease_read_count;
         for read in confirmed_reads {
+            self.trace.record(|| TraceEvent::ReadConfirmed {
+                reader: read.from,
+                id: read.id,
+                index: read.index,
+                has_lease,
+            });
             self.effects.push(if read.from.id == node_id {
+                self.trace.record(|| TraceEvent::ReadServed { id: read.id, index: read.index });
                 Effect::ReadReady { id: read.id, index: read.index }
             } else {
                 let msg = Msg::ReadIndexResponse { epoch: self.promised(), id: read.id, index: read.index };
@@ -134,6 +145,7 @@ impl Replica {
             && let Some(lost_reads) = self.forwarded_reads.confirm(id)
         {
             self.effects.extend(lost_reads.map(|id| Effect::ReadFailed { id }));
+            self.trace.record(|| TraceEvent::ReadServed { id, index });
             self.effects.push(Effect::ReadReady { id, index });
         }
     }

@@ -8,6 +8,7 @@ use crate::Msg;
 use crate::core::{Effect, Replica};
 use crate::install::DELTA_LENGTH;
 use crate::peer::{Peer, ReplicationMode};
+use crate::trace::TraceEvent;
 
 /// After this many election timeouts without progress, a fetch no longer delays the recycling of the log.
 const FETCH_TIMEOUTS: u64 = 8;
@@ -135,12 +136,22 @@ impl Replica {
         self.finish_step(now);
     }
 
+    /// The index up to which batches may be applied. A single member applies a membership change only when its superblock has it.
+    /// No peer could supply that batch, so no snapshot may hide it.
+    pub fn applicable_index(&self) -> Index {
+        let unsaved_change =
+            self.log.configs().windows(2).find(|pair| {
+                pair[1].0 > self.superblock.saved_config_index && pair[0].1.is_sole_voter(self.member_id())
+            });
+        unsaved_change.map_or(self.commit, |pair| self.commit.min(pair[1].0.prev()))
+    }
+
     /// Moves the log's base past the first unknown slot. Used when no peer can supply that batch. Returns false if no local
     /// snapshot covers the slot.
     pub(super) fn rebase_past_lost_slot(&mut self, now: Nanos) -> bool {
         let Some(lost_index) = self.log.first_unknown() else { return false };
         // A snapshot does not hold the configuration, so skipping a lost membership change would keep the wrong voters.
-        // A node without other members has no alternative.
+        // For a node without other members, `applicable_index` excludes that.
         let is_alone = self.config().members().len() == 1;
         let covers_lost_slot = |snapshot: &Base| {
             snapshot.index >= lost_index
@@ -199,6 +210,7 @@ impl Replica {
         let obsolete = self.older_snapshots(base.index);
         self.snapshots.remove_below(base.index);
         self.log.rebase(base);
+        self.trace.record(|| TraceEvent::Rebased { base, keeps_suffix: true });
         self.update_durable();
         self.advance_commit(base.index); // A lost slot below the base may have blocked the commit index.
         self.superblock.set_dirty();

@@ -59,6 +59,9 @@ const OUTAGE_DURATION: Nanos = Nanos(9_000_000_000);
 const FIRST_HOST: usize = FIRST_CONSUL_CLIENT + 5;
 /// The id of the first Consul client that only runs blocking queries.
 const FIRST_WATCHER: usize = FIRST_HOST + 3;
+const FIRST_AGENT: usize = FIRST_WATCHER + 4;
+/// The id of the first Consul client that uses the other datacenter.
+const FIRST_REMOTE_CLIENT: usize = FIRST_AGENT + 2;
 
 /// Connection state common to the clients of all protocols.
 #[derive(Default)]
@@ -116,7 +119,9 @@ impl ClientSlot {
             FIRST_ETCD_CLIENT..FIRST_CONSUL_CLIENT => Box::new(EtcdClient::new(conn)),
             FIRST_CONSUL_CLIENT..FIRST_HOST => Box::new(ConsulClient::new(conn)),
             FIRST_HOST..FIRST_WATCHER => Box::new(ServiceHost::new(conn)),
-            _ => Box::new(Watcher::new(conn)),
+            FIRST_WATCHER..FIRST_AGENT => Box::new(Watcher::new(conn)),
+            FIRST_AGENT..FIRST_REMOTE_CLIENT => Box::new(consul::agent::Agent::new(conn)),
+            _ => Box::new(consul::remote::RemoteClient::new(conn)),
         };
         ClientSlot { client, socket: ClientSocket::new(caller_id(client_id)) }
     }
@@ -174,12 +179,17 @@ impl Callers {
             large_value_chance: if rng.chance(0.5) || !swarm.has_large_requests { 0.0 } else { 0.3 },
             session_chance: *rng.pick(&[0.0, 0.5, 1.0]),
             pipeline_depth: rng.between(1, 12) as usize,
+            has_keeper_requests: swarm.has_keeper_requests,
         };
         let has_other_doors = swarm.has_zk_clients || swarm.has_etcd_clients || swarm.has_consul_clients;
         let native_count = if has_other_doors { 2 } else { 4 };
         let zk_ids = if swarm.has_zk_clients { FIRST_ZK_CLIENT..FIRST_ZK_CLIENT + 4 } else { 0..0 };
         let etcd_ids = if swarm.has_etcd_clients { FIRST_ETCD_CLIENT..FIRST_ETCD_CLIENT + 4 } else { 0..0 };
-        let consul_ids = if swarm.has_consul_clients { FIRST_CONSUL_CLIENT..FIRST_WATCHER + 4 } else { 0..0 };
+        let consul_ids = match swarm.datacenter {
+            Some(_) => FIRST_AGENT..FIRST_REMOTE_CLIENT + 3,
+            None if swarm.has_consul_clients => FIRST_CONSUL_CLIENT..FIRST_AGENT,
+            None => 0..0,
+        };
         let client_ids = (0..native_count).chain(zk_ids).chain(etcd_ids).chain(consul_ids);
         Callers {
             slots: client_ids.map(|client_id| (client_id, ClientSlot::new(client_id, rng.fork()))).collect(),
@@ -260,7 +270,7 @@ impl World {
 
     /// Stops one server once `elapsed`, the time spent in `Phase::Converging`, exceeds `OUTAGE_START`.
     pub(super) fn stop_one_server(&mut self, elapsed: Nanos) {
-        let is_due = self.swarm.has_consul_clients && elapsed > OUTAGE_START;
+        let is_due = self.swarm.has_consul_clients && self.swarm.datacenter.is_none() && elapsed > OUTAGE_START;
         let Some(callers) = self.callers.as_mut().filter(|callers| is_due && !callers.has_tried_outage) else {
             return;
         };
@@ -278,7 +288,8 @@ impl World {
 
     /// Checks the invariants of the Consul catalog after a node's turn.
     pub(super) fn check_catalog(&mut self, node: NodeId) {
-        let Some(callers) = self.callers.as_mut().filter(|_| self.swarm.has_consul_clients) else { return };
+        let has_oracle = self.swarm.has_consul_clients && self.swarm.datacenter.is_none();
+        let Some(callers) = self.callers.as_mut().filter(|_| has_oracle) else { return };
         let Some(process) = &self.machines[node].process else { return };
         let healthy_since = callers.healthy_since.get().filter(|_| self.phase == Phase::Converging);
         let stopped_server = callers.stopped_server.filter(|&(node, _)| self.machines[node].process.is_none());

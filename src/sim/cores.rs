@@ -189,6 +189,17 @@ impl World {
         World::from_swarm_with_callers(seed, SwarmConfig { feature_level, ..swarm }, rng)
     }
 
+    pub fn with_keeper_requests(seed: u64) -> World {
+        let mut rng = Rng::new(seed ^ 0xc11c << 32);
+        let swarm = SwarmConfig {
+            has_keeper_requests: true,
+            has_zk_clients: true,
+            has_etcd_clients: false,
+            ..World::small_swarm(&mut rng)
+        };
+        World::from_swarm_with_callers(seed, swarm, rng)
+    }
+
     fn small_swarm(rng: &mut Rng) -> SwarmConfig {
         let (voter_count, has_etcd_clients) = (*rng.pick(&[1, 3]), rng.chance(0.3));
         let is_small = |swarm: &SwarmConfig| swarm.voter_count == voter_count && swarm.params.segment_bytes < 1 << 20;

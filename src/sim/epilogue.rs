@@ -106,6 +106,7 @@ impl World {
         self.log(|| format!("an old copy of node {node}'s disk is restored: its log ended at {last_index}"));
         self.kill(node, true);
         self.oracles.forget(node);
+        self.end_trace_check();
         self.machines[node].disk.restore(backup.image);
         self.start_after(node, Nanos::from_millis(50));
         self.stats.disks_restored += 1;
@@ -146,6 +147,7 @@ impl World {
         self.log(|| format!("an old copy of node {node}'s disk is restored, and {other_bases:?} lose their snapshots"));
         nodes.iter().for_each(|&id| self.kill(id, true));
         self.oracles.forget(node);
+        self.end_trace_check();
         self.machines[node].disk.restore(backup.image.clone());
         for (id, base) in other_bases {
             self.machines[id].disk.damage_root(File::Snapshot(base), 0, 0);

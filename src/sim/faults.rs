@@ -160,6 +160,10 @@ pub struct SwarmConfig {
     pub has_secret: bool,
     /// Whether the world has ZooKeeper clients in addition to native clients. Quotas are then enforced.
     pub has_zk_clients: bool,
+    /// Whether the ZooKeeper clients also send the requests of ClickHouse Keeper.
+    pub has_keeper_requests: bool,
+    /// The name of this cluster, in a world with two Consul datacenters.
+    pub datacenter: Option<&'static str>,
     pub has_etcd_clients: bool,
     /// Whether callers may send large values, and hundreds of keys in one request.
     pub has_large_requests: bool,
@@ -327,6 +331,8 @@ impl SwarmConfig {
             has_outsiders: false,
             has_secret: false,
             has_zk_clients: false,
+            has_keeper_requests: false,
+            datacenter: None,
             has_etcd_clients: false,
             has_consul_clients: false,
             has_dns: false,

@@ -35,7 +35,7 @@ impl World {
 
     pub(super) fn start(&mut self, node: NodeId) {
         let (now, swarm, seed) = (self.now, self.swarm.clone(), self.fault_rng.next_u64());
-        let has_doors = self.session_clients.is_some() || self.callers.is_some();
+        let has_doors = self.session_clients.is_some() || self.callers.is_some() || swarm.datacenter.is_some();
         let max_level = self.pick_build_level(node);
         let addresses = self.machines.iter().map(|machine| crate::net::address(machine.id).to_string()).collect();
         let machine = &mut self.machines[node];
@@ -49,6 +49,7 @@ impl World {
             Ok(report) => {
                 self.stats.add_recovery(&report);
                 self.oracles.on_restart(node);
+                self.check_trace(node, true);
                 let machine = &self.machines[node];
                 let process = machine.process.as_ref().expect("the node has just started");
                 // Skip the check if an I/O operation was misdirected during startup, because it may have hit a frame that

@@ -473,8 +473,13 @@ fn build_edge(origin: Origin, channels: EdgeChannels, swarm: &SwarmConfig, zk_st
         wall_ms: || 0,
         read_file: |_| Err(String::new()),
     };
-    let consul_config =
-        || consul::Config { seed: origin.0, hooks: Some(hooks), loopback_checks: true, ..consul::Config::default() };
+    let consul_config = || consul::Config {
+        seed: origin.0,
+        hooks: Some(hooks),
+        loopback_checks: true,
+        datacenters: crate::datacenters::door_config(swarm),
+        ..consul::Config::default()
+    };
     let consul = swarm
         .has_consul_clients
         .then(|| consul::Consul::new(origin.edge_id() - swarm.edge_count, Arc::new(consul_config())));

@@ -197,6 +197,13 @@ impl VirtualNet {
         as_session_client(remote_end.node).map(|index| (index, remote_end.is_open))
     }
 
+    /// The sender, the receiver, the arrival time and the bytes of each buffer in flight.
+    pub fn in_flight(&self) -> impl Iterator<Item = (NodeId, NodeId, Nanos, &[u8])> {
+        let directions = self.connections.values().flat_map(|[a, b]| [(a, b), (b, a)]);
+        directions
+            .flat_map(|(from, to)| to.inbound.iter().map(|(due_at, bytes)| (from.node, to.node, *due_at, &bytes[..])))
+    }
+
     /// The sockets of one node.
     pub fn for_node(&mut self, node: NodeId) -> NodeNet<'_> {
         NodeNet { net: self, node }

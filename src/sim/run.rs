@@ -17,6 +17,10 @@ pub enum Scenario {
     Etcd,
     /// Adds Consul clients and two native clients.
     Consul,
+    /// Like `Edges`, with the requests of ClickHouse Keeper.
+    Keeper,
+    /// Two clusters, with Consul agents and with requests from one cluster to the other.
+    Datacenters,
     /// Like `Sessions`, `Native`, `Etcd` or `Consul`, on machines with several cores and edges.
     Cores,
     /// Like `Cores`, with shorter and smaller worlds.
@@ -49,6 +53,8 @@ pub fn run(scenario: Scenario, seed: u64, prints_trace: bool) -> RunResult {
         Scenario::Plain => World::new(seed),
         Scenario::Sessions => World::with_session_clients(seed),
         Scenario::Native | Scenario::Etcd | Scenario::Consul => World::with_callers(seed, scenario),
+        Scenario::Keeper => World::with_keeper_requests(seed),
+        Scenario::Datacenters => World::with_datacenters(seed),
         Scenario::Cores => World::with_cores(seed),
         Scenario::Edges => World::with_edges(seed),
         Scenario::Deletions => World::with_deletions(seed),
@@ -89,14 +95,14 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "exhaustive: runs 54 worlds"]
+    #[ignore = "exhaustive: runs 60 worlds"]
     fn further_seeds_give_the_same_run_twice() {
         assert_deterministic(2..=4);
     }
 
     fn assert_deterministic(seeds: std::ops::RangeInclusive<u64>) {
         use Scenario::*;
-        let scenarios = [Plain, Sessions, Native, Etcd, Consul, Cores, Storage, Outsiders, FirstSeconds];
+        let scenarios = [Plain, Sessions, Native, Etcd, Consul, Datacenters, Cores, Storage, Outsiders, FirstSeconds];
         for (scenario, seed) in
             scenarios.into_iter().flat_map(|scenario| seeds.clone().map(move |seed| (scenario, seed)))
         {

@@ -24,6 +24,10 @@ macro_rules! stats {
 
 stats! {
     events,
+    checked_steps,
+    keeper_replies,
+    agent_repairs,
+    forwarded_writes,
     /// The number of injected faults.
     faults,
     /// The number of processes that faults have killed.
@@ -206,6 +210,11 @@ impl Stats {
                 ("losses that were dropped", self.dropped_losses),
                 ("states larger than the memory", self.large_states),
             ],
+            Scenario::Keeper => vec![("successful requests of Keeper", self.keeper_replies)],
+            Scenario::Datacenters => vec![
+                ("repairs of the catalog by agents", self.agent_repairs),
+                ("writes in the other datacenter", self.forwarded_writes),
+            ],
             Scenario::LongCommands => vec![("range tombstones at once", self.tombstones)],
             Scenario::Deletions => vec![
                 ("range tombstones at once", self.tombstones),
@@ -299,6 +308,8 @@ impl fmt::Display for Stats {
         let scenario = match (self.session_replies, self.native_replies) {
             _ if self.leaderless_native_reads > 0 => Scenario::FirstSeconds,
             _ if self.damage_rounds > 0 => Scenario::Storage,
+            _ if self.keeper_replies > 0 => Scenario::Keeper,
+            _ if self.agent_repairs > 0 => Scenario::Datacenters,
             (0, 0) => Scenario::Plain,
             (0, _) if self.etcd_replies > 0 => Scenario::Etcd,
             (0, _) if self.consul_replies > 0 => Scenario::Consul,
@@ -333,6 +344,7 @@ impl fmt::Display for Stats {
             ("worlds in which all complete logs lost their snapshots", self.states_lost),
             ("linearizability searches abandoned", self.searches_abandoned),
             ("events", self.events),
+            ("steps that the specification allowed", self.checked_steps),
         ];
         for (name, count) in other_counters {
             writeln!(f, "{count:>12} {name}")?;

@@ -225,6 +225,7 @@ fn an_old_disk_copy_is_accepted_after_all_nodes_restart() {
         });
         (1..=3).for_each(|id| world.kill(NodeId(id), true));
         world.oracles.forget(NodeId(2));
+        world.end_trace_check();
         world.machines[NodeId(2)].disk.restore(disk_image);
         (1..=3).for_each(|id| world.start_after(NodeId(id), Nanos::from_millis(10)));
         serve_clients(&mut world);
@@ -305,4 +306,25 @@ fn world_with_data_loss(seed: u64, [log_holder, snapshot_holder, lagging_node]: 
         .into_iter()
         .for_each(|node| world.start_after(node, Nanos::from_millis(10)));
     (recovery.superblock.hard_state.base.index < lost_index && is_present).then_some((world, lost_index))
+}
+
+/// A single member may skip a lost batch that its checkpoint covers. No checkpoint may therefore cover a membership change that
+/// the superblock lacks.
+#[test]
+fn a_single_voter_saves_a_membership_change_before_it_applies_it() {
+    let [node, learner] = [1, 2].map(NodeId);
+    for seed in 1..=4 {
+        let mut world = fault_free_world(seed, 1);
+        run_until(&mut world, "clients are served", |world| world.clients.acked_count > 100);
+        let change = MemberChange::Add { node: learner, address: net::address(learner).to_string(), is_voter: false };
+        world.machines[node].process.as_mut().unwrap().edges[0].to_order.send(EdgeIn::MemberChange { tag: 0, change });
+        run_until(&mut world, "the change is applied", |world| {
+            let process = process_of(world, node);
+            process.replica().log().config_for(process.core.apply.applied()).1.member(learner).is_some()
+        });
+        world.kill(node, true);
+        let recovery =
+            journal::examine(&mut world.machines[node].disk, &world.swarm.params, expected_owner(node)).unwrap();
+        assert!(recovery.superblock.hard_state.config.member(learner).is_some(), "seed {seed}");
+    }
 }

@@ -15,6 +15,7 @@ use crate::atlas::FaultAtlas;
 use crate::callers::Callers;
 use crate::callers::first_seconds::FirstSeconds;
 use crate::clients::{ClientOptions, Clients};
+use crate::datacenters::{GATEWAY, Wan};
 use crate::disk::VirtualDisk;
 use crate::epilogue::Epilogue;
 use crate::faults::{NO_MEMORY_SEEDS, SwarmConfig, exponential};
@@ -33,6 +34,7 @@ use crate::run::Scenario;
 use crate::sessions::SessionClients;
 use crate::stats::Stats;
 use crate::targeted_faults::{FaultAction, Trap};
+use crate::trace_check::TraceCheck;
 
 /// A node that runs more than this many turns without sleeping counts as being in a busy loop.
 const BUSY_TURNS_MAX: u32 = 20_000;
@@ -97,7 +99,9 @@ pub struct World {
     pub callers: Option<Box<Callers>>,
     pub first_seconds: Option<Box<FirstSeconds>>,
     pub outsiders: Option<Outsiders>,
+    pub wan: Wan,
     pub oracles: Oracles,
+    pub trace_check: Option<TraceCheck>,
     pub stats: Stats,
     pub trace: Trace,
     pub phase: Phase,
@@ -205,7 +209,9 @@ impl World {
             callers: None,
             first_seconds: None,
             outsiders: None,
+            wan: Wan::default(),
             oracles: Oracles::default(),
+            trace_check: None,
             stats: Stats::default(),
             trace: Trace::default(),
             phase: Phase::Faults,
@@ -235,6 +241,7 @@ impl World {
             Member::new(id, incarnation, Role::Voter, address(id).to_string())
         };
         let config = Membership::new((1..=self.swarm.voter_count).map(NodeId).map(initial_member).collect());
+        self.trace_check = Some(TraceCheck::new(&config));
         for id in (1..=self.swarm.voter_count).map(NodeId) {
             self.format(id, config.clone());
             let delay = Nanos(self.fault_rng.below(5_000_000));
@@ -264,6 +271,7 @@ impl World {
             .expect("formatting an empty disk without faults succeeds");
         disk.options = options;
         disk.durability.incarnation = incarnation;
+        self.trace_check.iter_mut().for_each(|check| check.on_format(MemberId { id: node, incarnation }));
     }
 
     /// The incarnation that a disk gets if it is formatted now.
@@ -299,6 +307,19 @@ impl World {
     /// Runs to the end, or to the first failure.
     pub fn run(&mut self) {
         while self.step() {}
+        self.end_trace_check();
+        self.finish_remote_datacenter();
+    }
+
+    /// Handles the events up to `time`, unless the run has ended.
+    pub fn advance_to(&mut self, time: Nanos) {
+        self.schedule_io();
+        let is_due = |world: &World| world.events.first_key_value().is_some_and(|((due_at, ..), _)| *due_at <= time);
+        while self.phase != Phase::Finished && self.failure.is_none() && is_due(self) {
+            self.step();
+        }
+        self.now = self.now.max(time);
+        self.net.now = self.now;
     }
 
     /// Handles the next event. Returns false when the run has ended.
@@ -311,6 +332,7 @@ impl World {
         self.stats.events += 1;
         self.trace.mix(self.now.0);
         self.handle_event(event);
+        self.step_remote_datacenter();
         self.schedule_io();
         self.track_partitions();
         self.advance_phase();
@@ -340,6 +362,7 @@ impl World {
                     self.trace.mix(u64::from(node.0));
                     match (as_session_client(node), as_caller(node), as_outsider(node)) {
                         (Some(index), ..) => self.on_session_client_event(index, io_event),
+                        (_, Some(GATEWAY), _) => self.wan.gateway_events.push(io_event),
                         (_, Some(index), _) => self.deliver_to_reader_or_caller(index, io_event),
                         (.., Some(index)) => self.on_outsider_event(index, io_event),
                         _ => self.deliver(node, IoEvent::Net(io_event)),
@@ -483,6 +506,7 @@ impl World {
             return self.fail(error);
         }
         let deadline = machine.clock.global(turn.deadline);
+        self.check_trace(node, false);
         self.schedule_probes(node);
         self.update_model(node);
         self.check_catalog(node);

@@ -139,7 +139,7 @@ impl ApplyFeed {
 impl Order {
     pub(super) fn send_committed_batches(&mut self, now: Nanos) {
         let (feed, log) = (&mut self.apply_feed, self.replica.log());
-        let commit = self.replica.commit();
+        let commit = self.replica.applicable_index();
         feed.is_at_limit = false;
         let last_index = feed.send_drops(log, commit, &mut self.channels.apply.0, &mut self.channels.store.0);
         while feed.last_sent < last_index && !feed.is_loading && self.channels.apply.0.free_slots() > RESERVED_SLOTS {

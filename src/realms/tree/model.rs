@@ -1,8 +1,8 @@
 //! A simple reference model against which the simulator checks the tree realm. It keeps every version of every znode, computes
 //! counts on demand, and uses neither tables nor ACL ids.
 
+mod keeper;
 mod quotas;
-mod remove_recursive;
 mod unlogged;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -541,6 +541,7 @@ impl Model {
         let subtree_paths = self.nodes.range(descendant_range(path)).map(|(path, _)| &path[..]);
         let descendants = subtree_paths.filter(|path| self.node_at(path, zxid).is_some());
         match opcode {
+            op::FILTERED_LIST.. => return self.keeper_list(opcode, path, reader, ids, zxid, out),
             op::GET_DATA => out.put_nullable(node.data.as_deref()),
             op::GET_CHILDREN | op::GET_CHILDREN2 => {
                 let names = descendants.map(|child| &child[key(path).len() + 1..]).filter(|name| !name.contains(&b'/'));

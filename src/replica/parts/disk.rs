@@ -94,12 +94,14 @@ pub struct SuperblockState {
     boot: BootCount,
     /// The log index of the configuration that the last write of the superblock included.
     config_index: Index,
+    /// The same for the last completed write.
+    pub saved_config_index: Index,
     is_dirty: bool,
 }
 
 impl SuperblockState {
     pub fn new(incarnation: Incarnation, boot: BootCount, config_index: Index) -> SuperblockState {
-        SuperblockState { incarnation, boot, config_index, is_dirty: false }
+        SuperblockState { incarnation, boot, config_index, saved_config_index: config_index, is_dirty: false }
     }
 
     pub fn incarnation(&self) -> Incarnation {

@@ -2,9 +2,11 @@
 //! HTTP/1.1 request at a time. Its responses are not checked against the log, but must be consistent with the other
 //! clients' responses.
 
+pub mod agent;
 pub mod history;
 pub mod host;
 pub mod oracle;
+pub mod remote;
 pub mod watcher;
 mod wire;
 

@@ -19,6 +19,7 @@ pub struct Workload {
     pub session_chance: f64,
     /// The maximum number of pending requests per client.
     pub pipeline_depth: usize,
+    pub has_keeper_requests: bool,
 }
 
 /// The request generator of one client.

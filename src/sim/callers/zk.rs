@@ -8,8 +8,9 @@ use quorate_base::Nanos;
 use quorate_base::checksum::hash128;
 use quorate_realms::tree::acl::{AuthIdSet, Scheme};
 use quorate_realms::tree::jute::{Reader, Stat, Write, strings};
+use quorate_realms::tree::keeper;
 use quorate_realms::tree::model::{Model, WatchKind};
-use quorate_realms::tree::ops::{code, kind, op};
+use quorate_realms::tree::ops::{code, kind, op, opcode_of};
 use quorate_realms::tree::read::{Query, event};
 
 use super::oracle::{abbreviate, abbreviate_bytes};
@@ -98,7 +99,7 @@ impl ZkClient {
         let large_data = (workload.large_value_chance, workload.command_bytes_max / 2);
         let ClientConn { rng, client_id, .. } = &mut self.conn;
         ZkGenerator { rng, client_id: *client_id, known_znodes: &self.known_znodes, bulk_count_max, large_data }
-            .generate()
+            .generate(workload.has_keeper_requests)
     }
 
     fn send_random_request(&mut self, now: Nanos, shared: &SharedState, out: &mut Vec<u8>) {
@@ -200,6 +201,9 @@ impl ZkClient {
         if let PendingRequest::SetWatches(last_zxid) = pending {
             self.on_watches_restored(last_zxid, zxid, tree)?;
         }
+        let is_keeper_request = matches!(pending, PendingRequest::Read { code, .. } if keeper::is_op(code))
+            || matches!(pending, PendingRequest::Write { kind, .. } if keeper::is_op(opcode_of(kind)));
+        shared.stats.keeper_replies += u64::from(is_keeper_request && err == code::OK);
         self.check_events_delivered(zxid, tree)?;
         self.check_reply(zxid, err, pending, reply, tree)?;
         shared.acked_zxid = shared.acked_zxid.max(zxid);
@@ -262,9 +266,13 @@ impl ZkClient {
                 }
                 let path = Reader::new(&record).bytes().ok().flatten().unwrap_or_default();
                 let watch_kind = match code {
-                    op::GET_CHILDREN | op::GET_CHILDREN2 => WatchKind::Children,
+                    op::GET_CHILDREN | op::GET_CHILDREN2 | op::FILTERED_LIST | op::LIST_WITH_DATA => {
+                        WatchKind::Children
+                    }
                     _ => WatchKind::Data,
                 };
+                // A long listing that fails at a child's ACL may have set its watch. A new connection removes that doubt.
+                self.conn.should_close |= watch && err == code::NO_AUTH && keeper::is_op(code);
                 let was_missing = err == code::NO_NODE;
                 if watch && (err == code::OK || code == op::EXISTS && was_missing) {
                     let cursor = WatchCursor { next_event: next_event_index(watch_kind, path), was_missing };

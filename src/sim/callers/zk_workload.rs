@@ -150,7 +150,46 @@ impl ZkGenerator<'_> {
         ZkAction::Write(op::CREATE_TTL, record)
     }
 
-    pub fn generate(&mut self) -> ZkAction {
+    fn keeper_write(&mut self) -> (i32, Vec<u8>) {
+        let (path, version) = self.random_znode();
+        match self.rng.below(7) {
+            0 => (op::CHECK_NOT_EXISTS, path_and_int_record(&path, version)),
+            1 => (op::TRY_REMOVE, path_and_int_record(&path, version)),
+            2 => (op::REMOVE_RECURSIVE, path_and_int_record(&path, *self.rng.pick(&[0, 1, 5, 1_000]))),
+            3 => {
+                // A field of -1 matches any value. Sometimes expect a `cversion` of 0.
+                let mut stat = [0xff; 68];
+                stat[36..40].fill(*self.rng.pick(&[0, 0xff]));
+                (op::CHECK_STAT, [&path_and_int_record(&path, version)[..], &stat].concat())
+            }
+            _ => {
+                let path = [&path, self.rng.pick(&["", "/deep"]).as_bytes()].concat();
+                (op::CREATE_IF_NOT_EXISTS, create_record(&path, &self.random_data(), acl::OPEN, 0))
+            }
+        }
+    }
+
+    fn keeper_request(&mut self) -> ZkAction {
+        let (parent, watch) = (self.random_parent(), self.rng.chance(0.4));
+        // The filter, and whether the response has stats and data.
+        let options = [3, 2, 2].map(|count| self.rng.below(count) as u8);
+        let list = |code, options: &[u8]| ZkAction::Read(code, [&read_record(&parent, watch), options].concat(), watch);
+        match self.rng.below(8) {
+            0 => list(op::FILTERED_LIST, &options[..1]),
+            1 => list(op::LIST_WITH_DATA, &options),
+            2 => ZkAction::Read(op::LIST_RECURSIVE, path_and_int_record(&parent, *self.rng.pick(&[0, 3, -1])), false),
+            3 | 4 => multi_action(&[self.keeper_write(), self.random_write(), self.keeper_write()]),
+            _ => {
+                let (code, record) = self.keeper_write();
+                ZkAction::Write(code, record)
+            }
+        }
+    }
+
+    pub fn generate(&mut self, has_keeper_requests: bool) -> ZkAction {
+        if has_keeper_requests && self.rng.chance(0.4) {
+            return self.keeper_request();
+        }
         if self.rng.chance(0.15) {
             return self.short_ttl_write();
         }

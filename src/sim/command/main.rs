@@ -34,6 +34,12 @@ pub struct Args {
     /// Run worlds with clients of the Consul door.
     #[arg(long, group = "scenario")]
     pub consul: bool,
+    /// Run worlds with the requests of ClickHouse Keeper.
+    #[arg(long, group = "scenario")]
+    pub keeper: bool,
+    /// Run worlds with Consul agents and two datacenters.
+    #[arg(long, group = "scenario")]
+    pub datacenters: bool,
     /// Run worlds with the clients of any door, on machines with several cores and edges.
     #[arg(long, group = "scenario")]
     pub cores: bool,
@@ -104,6 +110,8 @@ impl Args {
             (self.native, Scenario::Native),
             (self.etcd, Scenario::Etcd),
             (self.consul, Scenario::Consul),
+            (self.keeper, Scenario::Keeper),
+            (self.datacenters, Scenario::Datacenters),
             (self.cores, Scenario::Cores),
             (self.edges, Scenario::Edges),
             (self.deletions, Scenario::Deletions),
@@ -165,6 +173,8 @@ fn report_failure(scenario: Scenario, seed: u64, result: &Result<RunResult>) -> 
             Scenario::Native => " --native",
             Scenario::Etcd => " --etcd",
             Scenario::Consul => " --consul",
+            Scenario::Keeper => " --keeper",
+            Scenario::Datacenters => " --datacenters",
             Scenario::Cores => " --cores",
             Scenario::Edges => " --edges",
             Scenario::Deletions => " --deletions",

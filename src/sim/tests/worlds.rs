@@ -63,3 +63,13 @@ fn deletions() {
 fn long_commands() {
     check(Scenario::LongCommands, 4);
 }
+
+#[test]
+fn keeper_requests() {
+    check(Scenario::Keeper, 3);
+}
+
+#[test]
+fn agents_and_datacenters() {
+    check(Scenario::Datacenters, 2);
+}

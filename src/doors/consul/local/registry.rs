@@ -73,6 +73,14 @@ impl Entry {
         self.text("ServiceID").eq_ignore_ascii_case(service)
     }
 
+    /// Whether the catalog has the fields that this service has set, as far as the servers store them unchanged.
+    fn matches_row(&self, row: &Value) -> bool {
+        ["Address", "Port", "Tags", "Meta"].into_iter().all(|field| {
+            let own = schema::get(&self.body, field);
+            own.is_null() || own == "" || row[field].is_null() || *own == row[field]
+        })
+    }
+
     fn call(&self, path: String, body: Value) -> Call {
         Call { path, token: Some(self.token.clone()), body }
     }
@@ -260,8 +268,10 @@ impl Registry {
                 service.body.insert("Tags".into(), tags);
             }
             let service_checks: Vec<&Entry> = self.checks.values().filter(|check| check.belongs_to(id)).collect();
-            let is_intact =
-                catalog_row.is_some() && (service.synced_row.is_none() || service.synced_row == catalog_row);
+            let is_intact = catalog_row.as_ref().is_some_and(|row| match &service.synced_row {
+                Some(synced_row) => synced_row == row,
+                None => service.matches_row(row),
+            });
             let is_synced = service.is_sent && is_intact && service_checks.iter().all(|check| check.is_sent);
             service.is_sent = true;
             service.synced_row = catalog_row.filter(|_| is_synced);

@@ -1,0 +1,64 @@
+//! Records the steps of a replica, so that the simulator can check them against the specification in `quorate-spec`.
+
+use quorate_base::{Epoch, Index, MemberId, Membership, NodeId};
+use quorate_journal::BatchHeader;
+use quorate_journal::message::Base;
+
+use crate::{Msg, Replica};
+
+#[derive(Clone, Debug)]
+pub enum TraceEvent {
+    Promised(Epoch),
+    Voted(MemberId),
+    /// The current promise and vote are durable.
+    PromiseSaved,
+    Queued(NodeId, Msg),
+    /// The message that was just queued has left.
+    Sent,
+    /// All queued messages have left.
+    Released,
+    Campaigned,
+    Followed,
+    Appended(BatchHeader, Option<Membership>),
+    /// The log now ends at this index.
+    Truncated(Index),
+    Damaged(Index),
+    Repaired(BatchHeader),
+    Durable(Index),
+    Committed(Index),
+    Rebased {
+        base: Base,
+        keeps_suffix: bool,
+    },
+    ReadBegan(u64),
+    ReadConfirmed {
+        reader: MemberId,
+        id: u64,
+        index: Index,
+        has_lease: bool,
+    },
+    ReadServed {
+        id: u64,
+        index: Index,
+    },
+}
+
+/// A server records nothing.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Trace(Option<Vec<TraceEvent>>);
+
+impl Trace {
+    pub fn record(&mut self, event: impl FnOnce() -> TraceEvent) {
+        if let Some(events) = &mut self.0 {
+            events.push(event());
+        }
+    }
+}
+
+impl Replica {
+    /// Returns the steps since the previous call. The first call starts the recording.
+    pub fn take_trace(&mut self) -> Vec<TraceEvent> {
+        let initial_events = || Vec::from_iter(self.promise.is_durable().then_some(TraceEvent::PromiseSaved));
+        self.trace.0.replace(Vec::new()).unwrap_or_else(initial_events)
+    }
+}
