@@ -154,8 +154,9 @@ def high_rates():
 
 def run_rival(system, rate):
     with tempfile.TemporaryDirectory() as out:
-        command = f"{BIN}/loadgen suite loadgen/suites/rivals.toml --results={out} --systems={system} --workloads=open-10k --max-rounds=1"
-        subprocess.run([*command.split(), "--", f"--secs={SECONDS}", f"--rate={rate}"], stdout=subprocess.DEVNULL)
+        Path(out, "suite.toml").write_text(Path("loadgen/suites/rivals.toml").read_text().replace("--rate 10000", f"--rate {rate}"))
+        command = f"{BIN}/loadgen suite {out}/suite.toml --results={out}/results --systems={system} --workloads=open-10k --max-rounds=1"
+        subprocess.run([*command.split(), "--", f"--secs={SECONDS}"], stdout=subprocess.DEVNULL)
         result = json.loads(next(Path(out).rglob("result.json")).read_text())
     os.sync()
     return {"system": system} | {key: result.get(key) for key in KEPT}

@@ -69,6 +69,16 @@ def repeated_targets():
     yield "time until ready after a kill, over the better of ZooKeeper and etcd", 1, ours / min(others)
 
 
+def final_targets():
+    yield against_rivals("p99.9 at 50,000 writes/s over the better rival's", P999, "50000", 0.5, "rotated-final")
+    yield "slowest HashKV of 1 GB, s", 10, figure("hashes-final", "request_s", "hash", summary=max)
+    yield "p99.9 beside HashKV over that without", 2, figure("hashes-final", P999, "hash") / figure("hashes-final", P999, "alone")
+    slowest = (figure("deletion-final", "max_us", "delete", system, max) / 1000 for system in ["quorate", "hollow"])
+    yield "slowest write of all rounds while 1.5 M keys are deleted, ms", 50, *slowest
+    ours, *others = (figure("starts-final", "ready_s", "kill", system) for system in ["quorate-1", "zookeeper", "etcd"])
+    yield "time until ready after a kill, over the better of ZooKeeper and etcd", 1, ours / min(others)
+
+
 def table(title, columns, rows):
     cell = lambda value: "" if value is None else f"{value:,.{2 * (value < 100)}f}" if isinstance(value, float) else str(value)
     lines = [columns, ["---"] * len(columns), *rows]
@@ -81,9 +91,10 @@ def verdict(what, wanted, value, floor=None):
 
 
 text = "# Tables\n\n[tables.py](tables.py) writes this page, and [the README](README.md) explains it.\n"
-for title, rows in [("Targets", targets()), ("Targets with a later release build on the Xeon", repeated_targets())]:
+for title, rows in [("Targets", targets()), ("Targets with a later release build on the Xeon", repeated_targets()),
+                    ("Its missed targets, measured again", final_targets())]:
     text += table(title, ["what", "at most", "measured", "hollow cluster", "result"], [verdict(*target) for target in rows])
-for file, load in sorted({(file, row["load"]) for file in ["causes", "rotated-unpaused", "rotated"] for row in FILES[file]}):
+for file, load in sorted({(file, row["load"]) for file in ["causes", "rotated-unpaused", "rotated", "rotated-final"] for row in FILES[file]}):
     causes, counts = [cause for row in FILES[file] if row["load"] == load for cause in row["tail"] or []], Counter()
     for cause in causes:
         counts[cause["cause"]] += cause["above_p99"]

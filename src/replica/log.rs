@@ -31,7 +31,8 @@ pub struct Log {
     torn_slots: BTreeSet<Index>,
     /// Slots whose batch has been recovered and is being rewritten to disk.
     repairing_slots: BTreeSet<Index>,
-    /// Each configuration with its log index, in ascending order of index. The first is the one in force at the base.
+    /// Each configuration with its log index, in ascending order of index. The first is the one in force at the base, or a later
+    /// committed one.
     configs: Vec<(Index, Membership)>,
     /// The `Slot::end_offset` of the batch at the base.
     start_offset: u64,
@@ -190,8 +191,9 @@ impl Log {
         self.unknown_slots.split_off(&after.next());
         self.torn_slots.split_off(&after.next());
         self.repairing_slots.split_off(&after.next());
-        self.configs.retain(|&(config_index, _)| config_index <= after);
-        assert!(!self.configs.is_empty(), "a truncation removed the configuration of the base");
+        // The first configuration is committed. If it came with a snapshot, its index may be above `after`.
+        let kept_count = self.configs.partition_point(|&(config_index, _)| config_index <= after);
+        self.configs.truncate(kept_count.max(1));
         self.evicted_index = self.evicted_index.min(after);
     }
 
@@ -423,6 +425,15 @@ impl Log {
 mod tests {
     use super::*;
     use crate::tests::batch_chain;
+
+    #[test]
+    fn a_truncation_keeps_the_configuration_of_a_snapshot_offer() {
+        let mut log = Log::new(Base::default(), Index(0), Membership::with_voters(3));
+        batch_chain(8).into_iter().for_each(|batch| log.push(batch));
+        log.adopt_config(Index(7), Membership::with_voters(4));
+        log.truncate(Index(5));
+        assert_eq!(log.configs(), [(Index(7), Membership::with_voters(4))]);
+    }
 
     /// Checks that `tail_len_within` limits bytes as well as the count. Without that, the thousand batches that are retained for
     /// lagging members would fill a 512 MB disk.

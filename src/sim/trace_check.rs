@@ -225,7 +225,12 @@ impl TraceCheck {
         );
         // A joining node does not know the founders.
         if first_lost.is_none() && !replica.config().members().is_empty() {
-            let (actual, expected) = (self.voters(replica.config()), node.log.voters());
+            // A snapshot offer can bring a committed configuration that the log has not reached. Quorums never rely on it here.
+            let (committed, index) = (self.cluster.committed(), log.config_index().0 as usize);
+            let offered =
+                committed.get(index).filter(|_| log.configs().len() == 1 && !node.log.matches(committed, index));
+            let (actual, expected) =
+                (self.voters(replica.config()), offered.map_or(node.log.voters(), |entry| entry.voters));
             ensure!(actual == expected, "has the voters {actual:?} instead of {expected:?}");
         }
         Ok(())

@@ -37,10 +37,15 @@ def has_scheme(_, scheme):
     return [] if is_dark == (scheme == "dark") else [f"the colours are not those of the {scheme} mode"]
 
 
+def reloads_with_scheme(_, scheme):
+    driver.refresh()  # mdBook decides only while loading whether its sidebar fits.
+    return has_scheme(_, scheme)
+
+
 def check_book():
     for page in ["docs/protocol", "results/README", "index"]:
         visit(f"{page}.html")
-        browser.look(f"book-{page.split('/')[0]}", has_scheme)
+        browser.look(f"book-{page.split('/')[0]}", reloads_with_scheme)
     type_keys("s")
     within(20, "the search has the focus", lambda: evaluate("document.activeElement.type") == "search")
     type_keys("incarnation")
