@@ -9,8 +9,19 @@ let actions; // Each has a time, a letter, a node and one more digit, as in "120
 let scenes = []; // The rest of the current story.
 let goal; // The scene that is running, and its deadline.
 
+// Base64 would make the page a fifteenth larger.
+function decodeBase85(text) {
+  const DIGITS = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz!#$%&()*+-;<=>?@^_`{|}~";
+  const words = new DataView(new ArrayBuffer(text.length / 5 * 4));
+  for (let index = 0; index < text.length; index++) {
+    const offset = Math.floor(index / 5) * 4;
+    words.setUint32(offset, words.getUint32(offset) * 85 + DIGITS.indexOf(text[index]));
+  }
+  return words;
+}
+
 async function loadModule() {
-  const compressed = new Blob([Uint8Array.from(atob(MODULE), character => character.charCodeAt(0))]);
+  const compressed = new Blob([decodeBase85(MODULE)]).slice(0, MODULE_BYTES);
   const bytes = await new Response(compressed.stream().pipeThrough(new DecompressionStream("gzip"))).arrayBuffer();
   // The simulator does no I/O. Only the standard library calls WASI: for the seeds of hash tables, its environment, and panics.
   const wasi = {
