@@ -151,7 +151,7 @@ mod tests {
     fn any_order_is_sorted_within_the_memory() {
         const COUNT: u32 = 10_000;
         let summary = |number: u32| {
-            let key = (u64::from(number / 2), SerialNumber(number.wrapping_sub(77)), number % 2);
+            let key = (u64::from(1 + number / 2), SerialNumber(number.wrapping_sub(77)), number % 2);
             Summary { key, value_crc: !number, value_len_and_flags: 4_000 }
         };
         for (stride, bytes_max, passes_max) in
