@@ -14,8 +14,8 @@ use crate::net::{OwnedNetEvent, address, caller_id};
 use crate::phases::Phase;
 use crate::world::World;
 
-/// The caller index of the gateway.
-pub const GATEWAY: usize = 47;
+/// The caller index of the gateway. No client of any world has it.
+pub const GATEWAY: usize = 46;
 
 thread_local! {
     /// The calls that the doors have started. They have only a function pointer, as for probes.
