@@ -110,6 +110,8 @@ fault_kinds! {
     /// The leader and its clients are partitioned from the other nodes. Half of its disk writes stay in flight until a new leader
     /// has truncated those batches and sent their replacements.
     LateWrite,
+    /// A node loses the body and the frame of its last batch while there is no leader. Only `--consensus` enables this fault.
+    LoseLastBatch,
 }
 
 const MULTI_VOTER_FAULTS: [Fault; 7] = {
@@ -147,6 +149,10 @@ pub struct SwarmConfig {
     /// The number of faults to inject before healing starts.
     pub fault_count: u64,
     pub fault_phase_max: Nanos,
+    /// The minimum number of acknowledged operations. A fifth of them must follow the faults.
+    pub ops_min: u64,
+    /// The number of clients of the register realm, or `None` for a random number.
+    pub client_count: Option<usize>,
     /// If set, the nodes plan their disk space as real nodes do, and their memory is measured.
     pub disk_limit: Option<u64>,
     /// Whether a disk is restored from an old copy at the end of the run.
@@ -158,6 +164,8 @@ pub struct SwarmConfig {
     pub has_outsiders: bool,
     /// Whether members authenticate each other with the cluster secret.
     pub has_secret: bool,
+    /// Whether members sign their handshakes, which takes a fifth of a short world's time.
+    pub has_signing_keys: bool,
     /// Whether the world has ZooKeeper clients in addition to native clients. Quotas are then enforced.
     pub has_zk_clients: bool,
     /// Whether the ZooKeeper clients also send the requests of ClickHouse Keeper.
@@ -250,6 +258,7 @@ impl SwarmConfig {
         let mut side_rng = rng.clone();
         let is_enabled = |&kind: &Fault| match kind {
             Fault::CorruptSnapshot | Fault::IsolateLeaderSlowDisk | Fault::LateWrite => side_rng.chance(0.2),
+            Fault::LoseLastBatch => false,
             _ => rng.chance(enabled_ratio),
         };
         let mut enabled_faults: Vec<Fault> = Fault::ALL.iter().copied().filter(is_enabled).collect();
@@ -322,6 +331,8 @@ impl SwarmConfig {
             wipeable_node,
             fault_count: rng.between(10, 25),
             fault_phase_max: Nanos::from_millis(10_000),
+            ops_min: 500,
+            client_count: None,
             disk_limit: None,
             restores_old_disk: voter_count > 1 && rng.chance(0.1),
             // This fault is more likely in a world with one voter, because no earlier fault may damage that voter's only copy of
@@ -330,6 +341,7 @@ impl SwarmConfig {
             uses_lease: rng.chance(0.3),
             has_outsiders: false,
             has_secret: false,
+            has_signing_keys: true,
             has_zk_clients: false,
             has_keeper_requests: false,
             datacenter: None,
@@ -350,7 +362,7 @@ mod tests {
 
     #[test]
     fn every_fault_is_generated_and_every_world_has_a_crash() {
-        let mut seen_faults = std::collections::BTreeSet::new();
+        let mut seen_faults = std::collections::BTreeSet::from([Fault::LoseLastBatch]);
         for seed in 0..500 {
             let swarm = SwarmConfig::random(&mut Rng::new(seed));
             assert_eq!(swarm.params.validate(), Ok(()));

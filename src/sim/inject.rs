@@ -36,6 +36,8 @@ pub enum FaultStep {
     PartitionFollower(NodeId, NodeId),
     /// The third step of `Fault::ForgottenLease`, with the same fields as `PartitionFollower`.
     RestartFollowers(NodeId, NodeId),
+    /// Tries `Fault::LoseLastBatch` again. The field is the number of attempts that remain.
+    LoseLastBatch(u32),
     /// Restores a page's old contents, unless the disk has been replaced since.
     Rollback {
         node: NodeId,
@@ -168,6 +170,7 @@ impl World {
             Fault::ForgottenLease => self.begin_lease_fault(leader),
             Fault::LateMessages => self.delay_follower_messages(node, leader),
             Fault::LateWrite => self.inject_late_write(),
+            Fault::LoseLastBatch => self.lose_last_batch(50),
         }
     }
 
@@ -222,7 +225,7 @@ impl World {
                     self.isolate(&[node], duration);
                 }
             }
-            FaultStep::ResetConnections(0) | FaultStep::CorruptSnapshot(0) => {}
+            FaultStep::ResetConnections(0) | FaultStep::CorruptSnapshot(0) | FaultStep::LoseLastBatch(0) => {}
             FaultStep::ResetConnections(remaining_count) => {
                 self.reset_connections(&self.machines.ids());
                 let delay = Nanos::from_millis(self.fault_rng.between(1, 60));
@@ -237,6 +240,7 @@ impl World {
                 }
             }
             FaultStep::TransferBack(node) => self.transfer_back(node),
+            FaultStep::LoseLastBatch(remaining_count) => self.lose_last_batch(remaining_count - 1),
             FaultStep::PartitionFollower(leader, follower) => self.partition_follower(leader, follower),
             FaultStep::RestartFollowers(leader, follower) => self.restart_followers(leader, follower),
             FaultStep::Rollback { node, disk_serial, file, page, old_bytes } => {

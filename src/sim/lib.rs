@@ -15,6 +15,7 @@
 pub mod atlas;
 mod callers;
 mod clients;
+mod consensus;
 mod cores;
 mod datacenters;
 pub mod disk;

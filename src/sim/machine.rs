@@ -318,7 +318,7 @@ impl Machine {
         let (mut core, mut edges, admin) =
             CoreStages::with_wakers(local_now, opened_log, &mut self.disk, &tuning, channel_count, waker)?;
         let member_id = MemberId { id: self.id, incarnation: self.incarnation };
-        core.set_signing_key(Some(impostors::dir_key(member_id)), [seed as u8; 32]);
+        core.set_signing_key(swarm.has_signing_keys.then(|| impostors::dir_key(member_id)), [seed as u8; 32]);
         if swarm.has_secret {
             core.peers.set_secrets(impostors::secrets());
         }

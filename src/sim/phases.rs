@@ -4,10 +4,6 @@ use quorate_base::Nanos;
 
 use crate::world::World;
 
-/// The minimum number of acknowledged operations in a run.
-pub const OPS_MIN: u64 = 500;
-/// The minimum number of operations acknowledged after the faults end.
-const HEALING_OPS_MIN: u64 = 100;
 /// The time limit for each phase after the faults, in virtual time.
 const RECOVERY_TIMEOUT: Nanos = Nanos(20_000_000_000);
 /// The extra time that the converging phase gets for the last Consul sessions to expire.
@@ -38,7 +34,7 @@ impl World {
             Phase::Faults => {
                 let is_complete = self.stats.faults >= self.swarm.fault_count
                     && self.stats.crashes > 0
-                    && self.clients.acked_count >= OPS_MIN - HEALING_OPS_MIN;
+                    && self.clients.acked_count >= self.swarm.ops_min / 5 * 4;
                 if is_complete || elapsed > self.swarm.fault_phase_max {
                     self.stop_faults();
                     self.faults_ended_at = self.now;
@@ -84,7 +80,8 @@ impl World {
     }
 
     pub(super) fn has_enough_acks(&self) -> bool {
-        self.clients.acked_count >= OPS_MIN && self.clients.acked_count - self.acked_before_phase >= HEALING_OPS_MIN
+        let (acked_count, ops_min) = (self.clients.acked_count, self.swarm.ops_min);
+        acked_count >= ops_min && acked_count - self.acked_before_phase >= ops_min / 5
     }
 
     pub(super) fn enter_phase(&mut self, phase: Phase) {

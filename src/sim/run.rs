@@ -9,6 +9,8 @@ pub enum Scenario {
     /// Nodes and clients of the register realm.
     #[default]
     Plain,
+    /// Like `Plain`, with several voters, and with fewer operations and checkpoints.
+    Consensus,
     /// Adds ZooKeeper sessions.
     Sessions,
     /// Adds clients of the native door, and ZooKeeper clients in a third of the worlds.
@@ -51,6 +53,7 @@ pub struct RunResult {
 pub fn run(scenario: Scenario, seed: u64, prints_trace: bool) -> RunResult {
     let mut world = match scenario {
         Scenario::Plain => World::new(seed),
+        Scenario::Consensus => World::for_consensus(seed),
         Scenario::Sessions => World::with_session_clients(seed),
         Scenario::Native | Scenario::Etcd | Scenario::Consul => World::with_callers(seed, scenario),
         Scenario::Keeper => World::with_keeper_requests(seed),

@@ -5,7 +5,7 @@ use quorate_pipeline::message::EdgeOut;
 use quorate_realms::register::Reply;
 
 use crate::clients::RequestRef;
-use crate::phases::{OPS_MIN, Phase};
+use crate::phases::Phase;
 use crate::world::{Event, World};
 
 /// Decodes consecutive replies. Each item has the id of a request and the offset in `bytes` at which its reply ends.
@@ -90,7 +90,7 @@ impl World {
     pub(super) fn step_client(&mut self, client: usize) {
         if !self.clients.is_waiting(client) {
             let has_enough_acks = match self.phase {
-                Phase::Faults => self.clients.acked_count >= 2 * OPS_MIN,
+                Phase::Faults => self.clients.acked_count >= 2 * self.swarm.ops_min,
                 Phase::Healing => self.has_enough_acks(),
                 Phase::Script => return self.schedule(Nanos::from_millis(500), Event::Client(client)),
                 _ => return,

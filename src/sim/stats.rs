@@ -210,6 +210,12 @@ impl Stats {
                 ("losses that were dropped", self.dropped_losses),
                 ("states larger than the memory", self.large_states),
             ],
+            Scenario::Consensus => vec![
+                ("truncations", self.truncations),
+                ("member changes", self.member_changes),
+                ("snapshot installs", self.installs),
+                ("lost batches settled by vote", self.lost_slots_replaced),
+            ],
             Scenario::Keeper => vec![("successful requests of Keeper", self.keeper_replies)],
             Scenario::Datacenters => vec![
                 ("repairs of the catalog by agents", self.agent_repairs),

@@ -381,7 +381,7 @@ impl World {
 
     /// Flips a bit in a batch's body, and optionally in its frame, if the disk's `FaultAtlas` allows that damage.
     /// Returns whether the batch was corrupted.
-    fn corrupt_batch(&mut self, node: NodeId, index: Index, include_frame: bool) -> bool {
+    pub(super) fn corrupt_batch(&mut self, node: NodeId, index: Index, include_frame: bool) -> bool {
         let machine = &mut self.machines[node];
         let location = machine.process.as_ref().and_then(|process| process.core.store.log().location(index));
         let Some(location) = location else { return false };

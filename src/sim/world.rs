@@ -178,7 +178,7 @@ impl World {
         net.options = swarm.net_options.clone();
         let nodes: Vec<NodeId> = (1..=voter_count).map(NodeId).collect();
         let client_options = ClientOptions {
-            count: rng.between(4, 24) as usize,
+            count: swarm.client_count.unwrap_or_else(|| rng.between(4, 24) as usize),
             register_count: rng.between(1, 6) as u32,
             read_chance: 0.1 + 0.6 * rng.next_f64(),
             swap_chance: rng.next_f64(),

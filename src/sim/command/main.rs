@@ -25,6 +25,9 @@ pub struct Args {
     /// Run worlds with ZooKeeper sessions. Each kind of world has its own seeds.
     #[arg(long, group = "scenario")]
     pub sessions: bool,
+    /// Run quick worlds with the usual faults, and with few operations and checkpoints.
+    #[arg(long, group = "scenario")]
+    pub consensus: bool,
     /// Run worlds with clients of the native door.
     #[arg(long, group = "scenario")]
     pub native: bool,
@@ -106,6 +109,7 @@ impl Args {
 
     fn scenario(&self) -> Scenario {
         let flags = [
+            (self.consensus, Scenario::Consensus),
             (self.sessions, Scenario::Sessions),
             (self.native, Scenario::Native),
             (self.etcd, Scenario::Etcd),
@@ -169,6 +173,7 @@ fn report_failure(scenario: Scenario, seed: u64, result: &Result<RunResult>) -> 
     if let Some(failure) = &failure {
         let flag = match scenario {
             Scenario::Plain => "",
+            Scenario::Consensus => " --consensus",
             Scenario::Sessions => " --sessions",
             Scenario::Native => " --native",
             Scenario::Etcd => " --etcd",

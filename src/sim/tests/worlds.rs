@@ -15,6 +15,11 @@ fn plain() {
 }
 
 #[test]
+fn consensus() {
+    check(Scenario::Consensus, 20);
+}
+
+#[test]
 fn zookeeper_sessions() {
     check(Scenario::Sessions, 3);
 }
