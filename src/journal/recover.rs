@@ -9,7 +9,7 @@
 //! A batch below the watermark with an intact frame counts as present without reading its body, because the disk has confirmed
 //! both as durable. Later corruption is detected when the body is next read, for the apply stage or for a lagging follower. This
 //! saves seconds at startup, since gigabytes of log may be retained for followers. Tools read every body. A sole voter reads
-//! every body that no snapshot covers, because it cannot fetch another copy.
+//! the bodies that no snapshot covers if they are few, so that it can report a loss before it opens its ports.
 //!
 //! `open` first rewrites the damaged frames of intact bodies. It then writes the superblock with a new boot count, and with a new
 //! era (see `Frame::era`) that begins at the end of the recovered log. A crash between any two of these writes does not change
@@ -26,6 +26,9 @@ use crate::message::{Base, HardState};
 use crate::scan::{self, BatchRecord, BufferedReader, FileScan, LogScan};
 use crate::superblock::{self, FILE_BYTES, Superblock};
 use crate::{BATCH_MAX, Batch, BatchHeader, OpenError, flag, snapshot};
+
+/// A sole voter verifies a log of this size before it starts. It leaves a longer log to the replay, which halts at a damaged batch.
+const VERIFIED_REPLAY_BYTES_MAX: u64 = 32 << 20;
 
 /// The recovered state of a data directory.
 #[derive(Debug)]
@@ -195,10 +198,12 @@ fn plan_recovery(
         disk: BufferedReader::new(disk),
         trusted_index: Index(0),
     };
+    let replay_bytes: u64 =
+        scan.records.range(snapshot_index.next()..).map(|(_, record)| u64::from(record.header.length)).sum();
     classifier.trusted_index = match (trust_frames, classifier.is_sole_voter()) {
         (false, _) => Index(0),
-        (true, true) => scan.watermark.min(snapshot_index),
-        (true, false) => scan.watermark,
+        (true, true) if replay_bytes <= VERIFIED_REPLAY_BYTES_MAX => scan.watermark.min(snapshot_index),
+        (true, _) => scan.watermark,
     };
     let mut verdict = classifier.classify()?;
     let stale_bodies = classifier.find_stale_bodies(&verdict);
