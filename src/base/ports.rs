@@ -350,6 +350,8 @@ pub trait TempFile: Send + Sync {
     /// Returns the offset of the bytes, or `None` if the write has failed.
     fn append(&self, bytes: &[u8]) -> Option<u64>;
     fn read(&self, offset: u64, len: usize) -> Option<Vec<u8>>;
+    /// Frees the bytes of one `append`. Returns false if the file system cannot do that.
+    fn discard(&self, offset: u64, len: usize) -> bool;
 }
 
 /// A file in memory, for tests and simulations.
@@ -362,6 +364,10 @@ impl TempFile for std::sync::Mutex<Vec<u8>> {
 
     fn read(&self, offset: u64, len: usize) -> Option<Vec<u8>> {
         Some(self.lock().ok()?.get(offset as usize..)?.get(..len)?.to_vec())
+    }
+
+    fn discard(&self, offset: u64, len: usize) -> bool {
+        self.lock().map(|mut content| content[offset as usize..][..len].fill(0)).is_ok()
     }
 }
 

@@ -92,13 +92,6 @@ impl DiskSpace {
         page_file_bytes(disk_limit, params).min(disk_limit.saturating_sub(other_bytes))
     }
 
-    /// The maximum state size for a cluster's only voter. It can exceed `state_limit_for`, because such a node never stores a
-    /// peer's state beside its own. One checkpoint writes at most `memory_bytes`, and cleaning keeps the extents in use below 1.4
-    /// times the size of the state.
-    pub fn single_node_state_limit(disk_limit: u64, params: &Params, memory_bytes: u64) -> u64 {
-        (page_file_bytes(disk_limit, params) / 10 * 9).saturating_sub(memory_bytes) / 7 * 5
-    }
-
     /// The smallest disk limit that is sufficient for a log with segments of `segment_bytes`.
     pub fn min_disk_limit(segment_bytes: u64) -> u64 {
         OVERHEAD_BYTES + u64::from(SEGMENTS_MIN) * segment_bytes + STATE_MIN * 5 / 2

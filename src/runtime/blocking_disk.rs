@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_base::ports::{BlockingDisk, CommandPosition, DiskFault, File, PageReader, TempFile};
 use quorate_base::{Block, PAGE};
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{FallocateFlags, Mode, OFlags};
 
 use crate::dir::{DataDir, disk_fault};
 
@@ -125,15 +125,26 @@ struct UnnamedFile(Option<std::fs::File>, AtomicU64);
 impl TempFile for UnnamedFile {
     fn append(&self, bytes: &[u8]) -> Option<u64> {
         let file = self.0.as_ref()?;
-        let offset = file.metadata().ok()?.len();
-        file.write_all_at(bytes, offset).ok()?;
-        [&self.1, &TEMP_FILE_BYTES].iter().for_each(|total| _ = total.fetch_add(bytes.len() as u64, Ordering::Relaxed));
+        let offset = file.metadata().ok()?.len().next_multiple_of(PAGE as u64);
+        file.write_all_at(bytes, offset).inspect_err(|_| _ = file.set_len(offset)).ok()?;
+        [&self.1, &TEMP_FILE_BYTES]
+            .iter()
+            .for_each(|total| _ = total.fetch_add(bytes.len().next_multiple_of(PAGE) as u64, Ordering::Relaxed));
         Some(offset)
     }
 
     fn read(&self, offset: u64, len: usize) -> Option<Vec<u8>> {
         let mut bytes = vec![0; len];
         self.0.as_ref()?.read_exact_at(&mut bytes, offset).ok().map(|()| bytes)
+    }
+
+    fn discard(&self, offset: u64, len: usize) -> bool {
+        let (flags, len) = (FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, len.next_multiple_of(PAGE) as u64);
+        let is_freed = self.0.as_ref().is_some_and(|file| rustix::fs::fallocate(file, flags, offset, len).is_ok());
+        if is_freed {
+            [&self.1, &TEMP_FILE_BYTES].iter().for_each(|total| _ = total.fetch_sub(len, Ordering::Relaxed));
+        }
+        is_freed
     }
 }
 

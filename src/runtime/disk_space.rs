@@ -47,6 +47,7 @@ fn usable_bytes(dir: &Path, used_bytes: u64) -> io::Result<u64> {
 pub(crate) fn allocated_bytes(dir: &Path) -> u64 {
     let prefixes = ["segment-", "pages-", "snapshot-", "twin-", "super", "spare", "lock", "key"];
     allocated_bytes_of(dir, &prefixes)
+        + crate::blocking_disk::TEMP_FILE_BYTES.load(std::sync::atomic::Ordering::Relaxed)
 }
 
 /// The space that the page files must leave to all other files. It includes the root files and segments that the node may yet add.
@@ -70,8 +71,7 @@ fn allocated_bytes_of(dir: &Path, prefixes: &[&str]) -> u64 {
 
 /// Returns the directory's disk limit and its current usage, in bytes.
 pub fn measure(dir: &Path, configured_limit: Option<u64>) -> io::Result<(u64, u64)> {
-    let used_bytes =
-        allocated_bytes(dir) + crate::blocking_disk::TEMP_FILE_BYTES.load(std::sync::atomic::Ordering::Relaxed);
+    let used_bytes = allocated_bytes(dir);
     let available_bytes = usable_bytes(dir, used_bytes)?;
     Ok((configured_limit.unwrap_or(u64::MAX).min(available_bytes), used_bytes))
 }
@@ -131,8 +131,6 @@ pub fn watch(config: &Config, dir: Arc<DataDir>, params: Params, volume: Arc<Vol
         volume.disk_limit.set(limit);
         volume.used_bytes.set(used_bytes);
         volume.state_limit.set(state_limit(dir.path(), limit, &params));
-        let memory_budget = volume.checkpoints.memory_budget_bytes.read();
-        volume.sole_voter_state_limit.set(DiskSpace::single_node_state_limit(limit, &params, memory_budget));
     };
     refresh();
     crate::threads::spawn("disk-space", move || {

@@ -214,7 +214,6 @@ impl Stats {
                 ("truncations", self.truncations),
                 ("member changes", self.member_changes),
                 ("snapshot installs", self.installs),
-                ("lost batches settled by vote", self.lost_slots_replaced),
             ],
             Scenario::Keeper => vec![("successful requests of Keeper", self.keeper_replies)],
             Scenario::Datacenters => vec![

@@ -17,8 +17,8 @@ mod tests;
 use std::collections::VecDeque;
 
 use links::Links;
-pub use paging::SavedBlocks;
 use paging::{Paging, Summary};
+pub use paging::{SavedBlocks, SpillBlocked, SpilledBytes};
 use quorate_base::checksum::{hash64, hash128_seeded};
 use triomphe::Arc;
 
@@ -129,7 +129,7 @@ impl Block {
         out.extend_from_slice(spilled_bytes.as_ref().unwrap_or(&self.bytes));
     }
 
-    fn entry_bytes(&self) -> usize {
+    pub(crate) fn entry_bytes(&self) -> usize {
         self.start(self.ends.len())
     }
 

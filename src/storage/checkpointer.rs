@@ -244,6 +244,7 @@ impl Checkpointer {
     /// Publishes the progress of the `PageWriter`, and ends the checkpoint if its root is sealed or a write has failed.
     fn follow_writes(&mut self, cx: &mut Context, scrubber: &mut Scrubber) {
         let Some(active) = self.active.as_mut().filter(|active| active.phase != Phase::Planning) else { return };
+        crate::spill::free_copied_block(&mut active.writer, cx);
         let (counters, written_bytes) = (&cx.config.volume.checkpoints, cx.pages.written_bytes());
         counters.written_bytes.add(written_bytes - std::mem::replace(&mut active.written_bytes, written_bytes));
         counters.running_done_bytes.set(written_bytes);

@@ -29,6 +29,7 @@ mod repair;
 pub mod salvage;
 mod scrubber;
 pub mod snapshot_files;
+mod spill;
 mod stage;
 mod transfers;
 pub mod volume;

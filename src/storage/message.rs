@@ -226,6 +226,8 @@ pub enum StateEvent {
     CheckpointBegun(Base, Box<CheckpointStart>),
     Changed(Result<ChangedLeaves, TableReplaced>),
     Pinned(FoundLeaves),
+    /// A batch waits for disk space for its spill file.
+    SpillBlocked,
     /// Load `leaves`. Clients wait for those in `urgent`, which were requested in this message or in an earlier one.
     Want {
         leaves: PrefetchSet,

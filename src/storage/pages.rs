@@ -230,6 +230,20 @@ impl PageWriter {
         self.attempt.as_ref().map_or(0, |attempt| attempt.durable_count as u64 * self.extent_bytes)
     }
 
+    /// Keeps the attempt's extents at these positions of the stream while the result lives. Returns `None` until they are written.
+    pub fn pin_written(&mut self, positions: &std::ops::Range<u64>) -> Option<Arc<Root>> {
+        let (attempt, extent_bytes) = (self.attempt.as_ref()?, self.extent_bytes);
+        let find = |number| {
+            let extent = attempt.extents[attempt.extents.binary_search_by_key(&number, |extent| extent.number).ok()?];
+            (!self.slots.busy.contains(&extent.slot)).then_some(extent)
+        };
+        let extents =
+            (positions.start / extent_bytes..positions.end.div_ceil(extent_bytes)).map(find).collect::<Option<_>>()?;
+        let root = Arc::new(Root { index: attempt.base.index, extent_bytes, extents, manifest: Vec::new() });
+        self.slots.pinned.push(Arc::downgrade(&root));
+        Some(root)
+    }
+
     /// Ends the attempt if it has succeeded or failed. The caller must later keep or discard a sealed root.
     pub fn take_outcome(&mut self) -> Option<Outcome> {
         let attempt = self.attempt.as_ref()?;

@@ -227,6 +227,10 @@ impl Storage {
             StateEvent::Changed(changed) => checkpointer.on_changed(cx, changed),
             StateEvent::Pinned(found) => self.pager.request(&checkpointer.on_pinned(found), &[]),
             StateEvent::Want { leaves, urgent } => self.pager.request(&leaves, &urgent),
+            StateEvent::SpillBlocked => {
+                cx.pages.volume.lacks_page_space.set(1);
+                cx.pages.reclaim(0);
+            }
             StateEvent::Cold(cold) => self.cold_leaves = Some(cold),
             StateEvent::Marked(offsets) => self.repairer.on_marked(&offsets, &mut self.pager),
         }

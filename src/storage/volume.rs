@@ -87,10 +87,8 @@ pub struct VolumeStats {
     pub lacks_page_space: Counter,
     /// The size in bytes of the largest state that fits within `disk_limit`.
     pub state_limit: Counter,
-    /// Replaces `state_limit` if it is larger and `is_sole_voter` is 1.
-    pub sole_voter_state_limit: Counter,
-    /// 1 if this node is the only member and uses checkpoints, otherwise 0.
-    pub is_sole_voter: Counter,
+    /// The size of the spill files, which share `page_limit` with the page files.
+    pub spill_bytes: AtomicU64,
     /// The number of other members.
     pub peer_count: Counter,
     pub connected_peer_count: Counter,
@@ -168,7 +166,7 @@ impl VolumeStats {
 
     /// The size in bytes that the state may grow to.
     pub fn state_max(&self) -> u64 {
-        self.state_limit.read().max(self.sole_voter_state_limit.read() * self.is_sole_voter.read())
+        self.state_limit.read()
     }
 
     /// When a checkpoint that has time to spare may take its next step. Without pauses, the steps would keep a core busy, and
@@ -180,7 +178,15 @@ impl VolumeStats {
     /// Whether `--disk` lets the page files grow to `bytes`.
     pub(crate) fn fits_pages(&self, bytes: u64) -> bool {
         let limit = self.page_limit.read();
-        limit == 0 || bytes + self.pacer.created_bytes.load(Ordering::Relaxed) <= limit
+        limit == 0
+            || bytes + self.spill_bytes.load(Ordering::Relaxed) + self.pacer.created_bytes.load(Ordering::Relaxed)
+                <= limit
+    }
+
+    /// Whether the directory has used more than half of its limit. Pages and spill files count before the next measurement.
+    pub(crate) fn is_space_short(&self) -> bool {
+        let (limit, spill_bytes) = (self.disk_limit.read(), self.spill_bytes.load(Ordering::Relaxed));
+        limit > 0 && self.used_bytes.read().max(self.page_bytes.read() + spill_bytes) > limit / 2
     }
 
     /// The size that a checkpoint should keep, with its garbage. The rest of the page files is reserved for receiving a peer's

@@ -6,12 +6,12 @@
 
 use std::io::Write;
 use std::net::TcpStream;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::{Duration, Instant};
 
 use quorate_base::Rng;
 use quorate_client::Client;
-use quorate_realms::kv::ops::{Delete, HistoryQuery};
+use quorate_realms::kv::ops::{Delete, HistoryQuery, Range};
 use serde_json::json;
 use testkit::{Cluster, Node, Server, env_or, poll_until, put_op, quorate, temp_dir, wait_for_ok, wait_until};
 
@@ -256,4 +256,48 @@ fn nearly_full_disks_survive_random_overwrites() {
     println!("{}", json!({ "disk": cluster.node(1).status()["disk"], "peak_directory_mb": peak_mb }));
     assert!(peak_mb <= 1_000);
     assert!(nodes.iter().any(|node| node.log().contains("requesting the whole state")));
+}
+
+/// One command deletes the largest state that the disk allows, which is far larger than the memory.
+#[test]
+#[ignore = "manual: needs an optimised server"]
+fn a_spilled_deletion_keeps_both_limits() {
+    const VALUE_BYTES: usize = 100_000;
+    let dir = temp_dir();
+    let mut server = Server::new(&dir.join("node"));
+    server.set("disk", "1000000000").set("memory", "128M").set("kv-auto-compact", false).start();
+    let (node, mut client) = (server.node(), server.client());
+    let revisions =
+        Vec::from_iter((0..4_000u32).map_while(|key| client.put(&key.to_be_bytes(), &value(key, VALUE_BYTES)).ok()));
+    let spill_mb = || {
+        let files = std::fs::read_dir(format!("/proc/{}/fd", node.pid))
+            .unwrap()
+            .filter_map(|fd| fd.ok()?.path().metadata().ok());
+        files.filter(|file| file.nlink() == 0).map(|file| file.blocks() * 512).sum::<u64>() / 1_000_000
+    };
+    let (mut peak_mb, mut peak_spill_mb) = (0, 0);
+    std::thread::scope(|scope| {
+        let worker = scope.spawn(|| {
+            client.delete_range(Delete { key: vec![0], end: vec![0], ..Delete::default() }).unwrap();
+            // These reads meet the blocks while they move into the checkpoint.
+            for key in (0..revisions.len() as u32).step_by(3) {
+                let range =
+                    Range { key: key.to_be_bytes().into(), revision: revisions[key as usize], ..Range::default() };
+                assert!(client.range(range).unwrap().kvs[0].value == value(key, VALUE_BYTES), "key {key}");
+            }
+            wait_until("the spill file is gone", || spill_mb() == 0);
+            _ = client.put(b"other", b"");
+        });
+        while !worker.is_finished() {
+            (peak_mb, peak_spill_mb) = (peak_mb.max(directory_mb(&node) + spill_mb()), peak_spill_mb.max(spill_mb()));
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    });
+    let peak_mib = server.memory_kib("VmHWM") >> 10;
+    println!(
+        "{}",
+        json!({ "keys": revisions.len(), "peak_directory_mb": peak_mb, "peak_spill_mb": peak_spill_mb, "peak_mib": peak_mib })
+    );
+    assert!(peak_spill_mb > 250 && peak_mb <= 1_000 && peak_mib <= 147);
+    assert!(!server.log().contains("ERROR"), "{}", server.log());
 }

@@ -163,7 +163,9 @@ impl Apply {
         // Without its history, the node can write no checkpoint until it has reached the drop.
         let is_over_limit = is_over_limit || self.is_out_of_memory() && self.losses.drops.is_empty();
         // A checkpoint that cannot begin yet needs the next batch.
-        *awaits_continue || is_over_limit && begin_after.is_none() && self.is_between_batches()
+        *awaits_continue
+            || is_over_limit && begin_after.is_none() && self.is_between_batches()
+            || self.paging.spill_wait.is_some()
     }
 
     /// Sends the newest measurement and the next changed leaves to the storage stage. Returns when more leaves can follow.

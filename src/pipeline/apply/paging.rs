@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
-use quorate_base::Index;
+use quorate_base::{Index, Nanos};
 use quorate_realms::Machine;
 use quorate_state::checkpoint::ColdLeaves;
 use quorate_state::table::LeafRequest;
@@ -36,6 +36,8 @@ const HISTORY_BLOCKS_PER_TURN: usize = 10;
 /// Eviction pauses after this many sweeps over all leaves have evicted nothing, because only dirty leaves can then remain. The
 /// first sweep may be partial, and the second clears every recently-used mark.
 const IDLE_SWEEPS_MAX: u8 = 3;
+const SPILL_RETRY_INTERVAL: Nanos = Nanos(50_000_000);
+const SPILL_ATTEMPTS_BEFORE_ERROR: u64 = 100;
 /// See `Apply::eviction_threshold`.
 const HEADROOM_BYTES_MAX: u64 = 256 << 20;
 
@@ -100,6 +102,8 @@ pub(super) struct Paging {
     /// Whether eviction skips the leaves that read views share.
     skips_shared: bool,
     has_warned_about_memory: bool,
+    /// Set while the batch waits for disk space: the time of the next attempt to spill, and the number of attempts.
+    pub spill_wait: Option<(Nanos, u64)>,
     /// The offsets of the lost leaves. Commands wait for them, but queries do not.
     lost_offsets: BTreeSet<u64>,
 }
@@ -323,19 +327,35 @@ impl Apply {
 
     /// Evicts the oldest blocks of the history if necessary. Returns true if more may follow.
     fn evict_history(&mut self) -> bool {
-        let threshold = self.eviction_threshold();
-        let (CheckpointConfig { limits, reader, .. }, is_within_batch) =
-            (&self.checkpoint_config, !self.is_between_batches());
-        let history = self.machine.unshared_mut().history_mut();
-        (0..HISTORY_BLOCKS_PER_TURN).all(|_| match limits.excess_bytes() {
+        if self.paging.spill_wait.is_some_and(|(retry_at, _)| self.now < retry_at) {
+            return false;
+        }
+        let (threshold, is_within_batch) = (self.eviction_threshold(), !self.is_between_batches());
+        let (config, mut is_blocked) = (&self.checkpoint_config, false);
+        let (limits, history) = (&config.limits, self.machine.unshared_mut().history_mut());
+        let has_more = (0..HISTORY_BLOCKS_PER_TURN).all(|_| match limits.excess_bytes() {
             0 if (limits.memory_used)() <= threshold => false,
             _ if limits.excess_history_bytes(history.resident_bytes()) == 0 => false,
             // A batch cannot wait for a checkpoint.
             bytes if is_within_batch && bytes > limits.memory_budget / 16 => {
-                history.spill(|| reader.as_ref()?.create_temp_file())
+                let result = history.spill(|| config.create_spill_file());
+                is_blocked = result.is_err() && limits.memory_budget > 0;
+                result == Ok(true)
             }
             _ => history.evict(),
-        })
+        });
+        let attempts = self.paging.spill_wait.take().map_or(1, |(_, attempts)| attempts + 1);
+        if is_blocked {
+            self.paging.spill_wait = Some((self.now.plus(SPILL_RETRY_INTERVAL), attempts));
+            self.send_to_storage(StateEvent::SpillBlocked);
+            if attempts == SPILL_ATTEMPTS_BEFORE_ERROR {
+                tracing::error!(
+                    "a large deletion fits neither into memory nor on the disk, so this node applies no writes; free disk space, \
+                     or restart the node with a larger --disk or --memory"
+                );
+            }
+        }
+        has_more
     }
 
     /// If memory use exceeds the budget, sends candidates for eviction to the storage stage, which knows their places on disk.

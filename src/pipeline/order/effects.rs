@@ -152,7 +152,6 @@ impl Order {
             self.notify_edges(|| EdgeOut::ClusterView(cluster_view.clone()));
             self.send_to_apply(ApplyIn::ClusterView(cluster_view));
         }
-        self.disk_space.volume.is_sole_voter.set((self.replica.config().members().len() == 1).into());
         self.replica.set_capacity(self.disk_space.capacity());
         if now >= self.next_check_at {
             self.next_check_at = now.plus(Nanos::from_millis(10));

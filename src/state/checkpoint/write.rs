@@ -98,6 +98,8 @@ pub struct CheckpointWriter {
     leaf_decoder: LeafDecoder,
     leaf_bytes: usize,
     blocks: VecDeque<(PartId, Arc<history::Block>, u64)>,
+    /// The spilled blocks that were appended to the stream, with the positions of their entries.
+    pub copied_spills: VecDeque<(std::sync::Arc<history::SpilledBytes>, std::ops::Range<u64>)>,
     /// The evicted history blocks that must move, as positions in `manifest.blocks`.
     block_moves: Vec<usize>,
     is_reading: bool,
@@ -268,6 +270,10 @@ impl CheckpointWriter {
         };
         block.store(&mut self.scratch);
         let location = self.stream.append_raw(&self.scratch);
+        if let Some(spilled) = block.spilled() {
+            let end = location.offset + u64::from(location.len);
+            self.copied_spills.push_back((spilled.clone(), end - block.entry_bytes() as u64..end));
+        }
         self.manifest.blocks.push(HistoryBlock::new(id, &block, modified_index, location));
     }
 

@@ -41,17 +41,37 @@ pub(super) struct Summary {
     /// The distance from each entry to its predecessor, or 0.
     distances: Vec<u32>,
     /// Set until a checkpoint has the block.
-    spilled: Option<SpilledBytes>,
+    spilled: Option<Arc<SpilledBytes>>,
     /// If set, the prefixes are only bounds, and the distances are 0.
     is_lost: bool,
 }
 
-#[derive(Clone)]
-struct SpilledBytes {
-    file: Arc<dyn TempFile>,
-    offset: u64,
+/// The entries of a spilled block. The history and all its views share this value.
+pub struct SpilledBytes {
+    /// The file and the offset.
+    place: Mutex<(Arc<dyn TempFile>, u64)>,
+    len: usize,
     checksum: u64,
 }
+
+impl SpilledBytes {
+    fn read_from(&self, file: &dyn TempFile, offset: u64) -> Option<Vec<u8>> {
+        file.read(offset, self.len).filter(|bytes| hash64(bytes) == self.checksum)
+    }
+
+    /// Directs readers to the copy at `offset` in `file`, and frees the previous place. Does nothing if that copy is damaged.
+    pub fn relocate(&self, file: Arc<dyn TempFile>, offset: u64) {
+        if self.read_from(&*file, offset).is_some() {
+            let mut place = self.place.lock().expect("no holder of this lock can panic");
+            place.0.discard(place.1, self.len);
+            *place = (file, offset);
+        }
+    }
+}
+
+/// The temporary file has no space for another block.
+#[derive(Debug, PartialEq, Eq)]
+pub struct SpillBlocked;
 
 #[derive(Default)]
 pub(super) struct Paging {
@@ -87,14 +107,14 @@ impl Block {
         Block { first: self.first, bytes: vec![0; ends.len() * ENTRY_BYTES], ends, ..Block::default() }
     }
 
-    fn spilled(&self) -> Option<&SpilledBytes> {
+    pub(crate) fn spilled(&self) -> Option<&Arc<SpilledBytes>> {
         self.summary.as_ref()?.spilled.as_ref()
     }
 
     /// Returns the entries of a spilled block, and `None` for any other block.
     pub(super) fn read_spilled(&self) -> Option<Vec<u8>> {
-        let SpilledBytes { file, offset, checksum } = self.spilled()?;
-        let bytes = file.read(*offset, self.entry_bytes()).filter(|bytes| hash64(bytes) == *checksum);
+        let spilled = self.spilled()?;
+        let bytes = spilled.place.lock().ok().and_then(|place| spilled.read_from(&*place.0, place.1));
         Some(bytes.expect("a temporary file is damaged; check the disk, and start the node again to replay its log"))
     }
 
@@ -226,22 +246,22 @@ impl History {
     }
 
     /// Like `evict`, but first writes the block to a temporary file if no checkpoint has it.
-    pub fn spill(&mut self, create_file: impl FnOnce() -> Option<Arc<dyn TempFile>>) -> bool {
+    pub fn spill(&mut self, create_file: impl FnOnce() -> Option<Arc<dyn TempFile>>) -> Result<bool, SpillBlocked> {
         let position = self.paging.evicted_count;
         if position + 1 >= self.blocks.len() || self.evict() {
-            return self.paging.evicted_count > position;
+            return Ok(self.paging.evicted_count > position);
         }
         let Some(file) = self.paging.spill_file.as_ref().and_then(Weak::upgrade).or_else(create_file) else {
-            return false;
+            return Ok(false);
         };
         self.paging.spill_file = Some(Arc::downgrade(&file));
         let bytes = &self.blocks[position].bytes;
-        let (Some(offset), checksum) = (file.append(bytes), hash64(bytes)) else { return false };
+        let (offset, len, checksum) = (file.append(bytes).ok_or(SpillBlocked)?, bytes.len(), hash64(bytes));
         self.evict_oldest();
         let summary =
             triomphe::Arc::make_mut(&mut self.blocks[position]).summary.as_mut().expect("the block is evicted");
-        summary.spilled = Some(SpilledBytes { file, offset, checksum });
-        true
+        summary.spilled = Some(Arc::new(SpilledBytes { place: Mutex::new((file, offset)), len, checksum }));
+        Ok(true)
     }
 
     /// Whether a block is in a temporary file.

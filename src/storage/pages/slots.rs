@@ -28,6 +28,8 @@ pub struct Slots {
     roots: BTreeMap<File, Arc<Root>>,
     /// All roots that the state, a read view or a transfer to a peer may still use. Their files may already be removed.
     live_roots: Vec<Weak<Root>>,
+    /// Extents of unfinished checkpoints from which spilled history is read.
+    pub pinned: Vec<Weak<Root>>,
     /// Files that may be roots but were not read at startup.
     unread_files: Vec<File>,
     /// The number of slots at startup. These slots are not reused while `unread_files` is non-empty, because an unread root may
@@ -48,6 +50,7 @@ impl Slots {
             busy: BTreeSet::new(),
             live_roots: files.roots.iter().map(|(_, root)| Arc::downgrade(root)).collect(),
             roots: files.roots.into_iter().collect(),
+            pinned: Vec::new(),
             unread_files: files.unread,
             initial_count: count,
         }
@@ -57,7 +60,8 @@ impl Slots {
     pub fn refresh(&mut self, new_extents: &[Extent]) {
         let mut is_used = vec![false; self.count as usize];
         is_used[..self.initial_count as usize].fill(!self.unread_files.is_empty());
-        let live_roots: Vec<_> = self.live_roots.iter().filter_map(Weak::upgrade).collect();
+        self.pinned.retain(|root| root.strong_count() > 0);
+        let live_roots: Vec<_> = self.pinned.iter().chain(&self.live_roots).filter_map(Weak::upgrade).collect();
         let extents = live_roots.iter().flat_map(|root| &root.extents).chain(new_extents);
         for slot in extents.map(|extent| extent.slot).chain(self.busy.iter().copied()) {
             is_used[slot as usize] = true;

@@ -24,7 +24,9 @@ fn an_evicted_history_equals_a_resident_one() {
             history.truncate_front(10 * round);
         }
         evict_history(&mut node); // The new entries are not saved yet.
-        while round % 2 == 0 && node.state.history.spill(|| Some(Arc::new(std::sync::Mutex::new(Vec::new())))) {}
+        while round % 2 == 0 && node.state.history.spill(|| Some(Arc::new(std::sync::Mutex::new(Vec::new())))).unwrap()
+        {
+        }
         assert_eq!(node.state.history.has_spilled(), round % 2 == 0);
         let old_view = node.state.history.view();
         // This makes the checkpoint move all blocks.

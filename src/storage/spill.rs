@@ -1,0 +1,93 @@
+//! Keeps spilled history within the disk limit.
+//!
+//! The disk is planned for two copies of the state. After a large deletion, these are the last checkpoint and the spill file.
+//! The next checkpoint would be a third copy, so it frees the spill file as it goes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use quorate_base::PAGE;
+use quorate_base::ports::{PageReader, TempFile};
+use quorate_journal::pages::Root;
+use quorate_state::checkpoint::CheckpointWriter;
+
+use crate::stage::Context;
+use crate::volume::VolumeStats;
+use crate::{CheckpointConfig, read_blocking};
+
+/// A temporary file that counts towards the limit of the page files.
+struct SpillFile {
+    file: Arc<dyn TempFile>,
+    bytes: AtomicU64,
+    volume: Arc<VolumeStats>,
+}
+
+impl CheckpointConfig {
+    pub fn create_spill_file(&self) -> Option<Arc<dyn TempFile>> {
+        let file = self.reader.as_ref()?.create_temp_file()?;
+        Some(Arc::new(SpillFile { file, bytes: 0.into(), volume: self.volume.clone() }))
+    }
+}
+
+impl TempFile for SpillFile {
+    fn append(&self, bytes: &[u8]) -> Option<u64> {
+        let len = bytes.len().next_multiple_of(PAGE) as u64;
+        if !self.volume.fits_pages(self.volume.page_bytes.read() + len) {
+            return None;
+        }
+        let offset = self.file.append(bytes)?;
+        self.bytes.fetch_add(len, Ordering::Relaxed);
+        self.volume.spill_bytes.fetch_add(len, Ordering::Relaxed);
+        Some(offset)
+    }
+
+    fn read(&self, offset: u64, len: usize) -> Option<Vec<u8>> {
+        self.file.read(offset, len)
+    }
+
+    fn discard(&self, offset: u64, len: usize) -> bool {
+        let is_freed = self.file.discard(offset, len);
+        let freed_bytes = if is_freed { len.next_multiple_of(PAGE) as u64 } else { 0 };
+        self.bytes.fetch_sub(freed_bytes, Ordering::Relaxed);
+        self.volume.spill_bytes.fetch_sub(freed_bytes, Ordering::Relaxed);
+        is_freed
+    }
+}
+
+impl Drop for SpillFile {
+    fn drop(&mut self) {
+        self.volume.spill_bytes.fetch_sub(*self.bytes.get_mut(), Ordering::Relaxed);
+    }
+}
+
+/// The copy of a block in an unfinished checkpoint. Its slots stay in use even if that checkpoint is abandoned.
+struct PinnedCopy {
+    extents: Arc<Root>,
+    reader: Arc<dyn PageReader>,
+}
+
+impl TempFile for PinnedCopy {
+    fn append(&self, _: &[u8]) -> Option<u64> {
+        None
+    }
+
+    fn read(&self, position: u64, len: usize) -> Option<Vec<u8>> {
+        Some(read_blocking(&self.extents, position, len, |file, offset, buf| self.reader.read(file, offset, buf)))
+    }
+
+    fn discard(&self, _: u64, _: usize) -> bool {
+        false
+    }
+}
+
+/// Frees the oldest spilled block that the checkpoint has written, if disk space is short.
+pub(crate) fn free_copied_block(writer: &mut CheckpointWriter, cx: &mut Context) {
+    if let Some((spilled, positions)) = writer.copied_spills.front()
+        && cx.config.volume.is_space_short()
+        && let Some(reader) = cx.config.reader.clone()
+        && let Some(extents) = cx.pages.pin_written(positions)
+    {
+        spilled.relocate(Arc::new(PinnedCopy { extents, reader }), positions.start);
+        writer.copied_spills.pop_front();
+    }
+}
