@@ -496,14 +496,13 @@ impl Log {
     pub fn recycle(&mut self, below: Index) -> usize {
         let free_count_before = self.free_files.len();
         // A segment ends where the next one begins.
-        while self.segments.len() > 1 && self.segments[1].first_index <= below {
-            let end = self.segments[1].first_index;
-            if self.first_index() < end {
-                // The new start of the log is derived from this header, so stop if the header is unknown.
-                let Some(header) = self.entry(end.prev()).and_then(|entry| entry.slot.header) else { break };
-                self.entries.drain(..(end.0 - self.first_index().0) as usize);
-                self.start = Base::from_header(&header);
-            }
+        let ends = self.segments.iter().skip(1).map(|segment| segment.first_index).take_while(|end| *end <= below);
+        // The new start of the log is derived from a segment's last header. If that is lost, the segment waits for a later one.
+        if let Some(header) = ends.filter_map(|end| self.entry(end.prev())?.slot.header).last() {
+            self.entries.drain(..(header.index.0 - self.start.index.0) as usize);
+            self.start = Base::from_header(&header);
+        }
+        if self.segments.get(1).is_some_and(|segment| segment.first_index <= below) {
             self.release_segments();
         }
         self.free_files.len() - free_count_before

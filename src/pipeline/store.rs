@@ -316,8 +316,10 @@ impl Store {
     fn advance_durable(&mut self) {
         let written_index = self.in_flight.written_index();
         assert!(written_index <= self.log.last_index(), "batch {written_index} is written, but is not in the log");
-        let last_intact =
-            self.damage.unknown_slots.first().map_or(written_index, |damaged| damaged.prev().min(written_index));
+        // A late fetch may find damage below the base. Nothing repairs it, because the checkpoint covers it.
+        let first_damaged =
+            self.damage.unknown_slots.range(self.log.superblock().hard_state.base.index.next()..).next();
+        let last_intact = first_damaged.map_or(written_index, |damaged| damaged.prev().min(written_index));
         self.log.durable = self.log.durable.max(last_intact);
     }
 

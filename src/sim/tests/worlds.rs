@@ -78,3 +78,8 @@ fn keeper_requests() {
 fn agents_and_datacenters() {
     check(Scenario::Datacenters, 2);
 }
+
+#[test]
+fn damage_below_the_base_does_not_stop_acknowledgements() {
+    assert_eq!(run(Scenario::Consensus, 72_006_313, false).failure, None);
+}

@@ -78,3 +78,13 @@ fn append_during_checkpoint(initial_batches: usize) {
     assert!(longest_stall <= 8, "no batch was written for {longest_stall} rounds");
     assert!(harness.durable.0 > 80, "the log's free space is used: {}", harness.durable);
 }
+
+#[test]
+fn a_lost_header_below_the_base_does_not_stop_recycling() {
+    let mut harness = Harness::format(Params::tiny());
+    let batches = harness.append_durably(14, 100);
+    harness.store.log.entries[3].slot.header = None; // This is the last batch of the first segment.
+    harness.execute(save_base(&harness, &batches[12]));
+    harness.execute(StoreIn::Recycle { below: Index(14) });
+    assert_eq!(harness.store.log().first_index(), Index(13));
+}
