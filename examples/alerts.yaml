@@ -90,6 +90,13 @@ groups:
           summary: "{{ $labels.instance }} has lost keys of which no member has a copy"
           runbook: docs/alarms.md#quoratekeyslost
 
+      - alert: QuorateMoveAlarm
+        expr: quorate_move_alarm > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} reports a problem with the move from etcd"
+          runbook: docs/alarms.md#quoratemovealarm
+
       - alert: QuorateConnectionsNearlyFull
         expr: quorate_loop_connections > 0.9 * quorate_loop_connections_max
         for: 1m

@@ -10,7 +10,13 @@ use crate::mailbox::MoveCommand;
 use crate::ms;
 use crate::shared::{Shared, join_all};
 use crate::source::MemberStatus;
-use crate::{fence, leases, load, report, switch, verification};
+use crate::{capacity, fence, leases, load, monitor, report, switch, verification};
+
+/// The reason with which `finish` closes the rollback.
+pub const FINISHING: &str = "the move is being finished";
+
+/// `check` does not hash a larger database.
+const HASHED_BYTES_MAX: u64 = 64 << 20;
 
 pub async fn run(shared: &Shared) {
     loop {
@@ -36,7 +42,7 @@ async fn execute(shared: &Shared, command: MoveCommand) -> Result<Option<Nanos>>
     }
     let phase = shared.move_state().phase;
     match (command, phase) {
-        (MoveCommand::Check, _) => _ = check(shared, true).await?,
+        (MoveCommand::Check, _) => _ = check(shared, command).await?,
         (MoveCommand::Start { restart }, Phase::None | Phase::Loading | Phase::Following) => {
             start(shared, restart).await?
         }
@@ -58,10 +64,10 @@ async fn execute(shared: &Shared, command: MoveCommand) -> Result<Option<Nanos>>
     Ok(None)
 }
 
-/// Checks that etcd and this cluster are ready for a move, and returns etcd's cluster id. If `compare_hashes` is true, it also
-/// compares the hashes of the etcd members' data, which is slow. `start` skips this, because the first verification compares the
-/// hashes anyway.
-async fn check(shared: &Shared, compare_hashes: bool) -> Result<u64> {
+/// Checks that etcd and this cluster are ready for a move, and returns etcd's cluster id. Only `move check` compares the members'
+/// hashes and measures etcd, which is slow.
+async fn check(shared: &Shared, command: MoveCommand) -> Result<u64> {
+    let is_thorough = command == MoveCommand::Check;
     let servers = &shared.config.servers;
     join_all((0..servers.len()).map(|member| shared.refresh_status(member))).await;
     let (mut problems, mut statuses) = (Vec::new(), Vec::<(usize, MemberStatus)>::new());
@@ -75,6 +81,13 @@ async fn check(shared: &Shared, compare_hashes: bool) -> Result<u64> {
     let Some(&(first_voter, MemberStatus { cluster_id, .. })) = voters().next() else {
         return Err(Error::Blocked(problems));
     };
+    if statuses.iter().any(|(_, status)| status.cluster_id == shared.applied().cluster_id) {
+        return Err(Error::SourceIsSelf);
+    }
+    let expected_id = shared.move_state().cluster_id;
+    if is_thorough && expected_id != 0 && cluster_id != expected_id {
+        return Err(Error::OtherCluster { cluster_id, expected_id });
+    }
     let (revision, mut hashes) = (shared.source_revision(first_voter).await?, Vec::new());
     for (member, status) in voters() {
         let (url, MemberStatus { id, version, db_size, .. }) = (servers[*member].url(), status);
@@ -85,13 +98,19 @@ async fn check(shared: &Shared, compare_hashes: bool) -> Result<u64> {
         } else if status.cluster_id != cluster_id {
             problems.push(format!("{url} belongs to another cluster; correct `move-servers`"));
         } else {
-            let hash =
-                if compare_hashes { verification::fetch_hash(shared, *member, revision).await.ok() } else { None };
+            let is_hashed = is_thorough && *db_size <= HASHED_BYTES_MAX;
+            let hash = if is_hashed { verification::fetch_hash(shared, *member, revision).await.ok() } else { None };
             let hash_text = hash.map_or(String::new(), |hash| format!(", hash {} at revision {revision}", hash.value));
             let size_mb = *db_size as f64 / 1e6;
             shared.mailbox.add_note(format!("{url}: member {id:x}, etcd {version}, {size_mb:.1} MB{hash_text}"));
             hashes.extend(hash);
         }
+    }
+    if is_thorough && statuses.iter().any(|(_, status)| status.db_size > HASHED_BYTES_MAX) {
+        shared.mailbox.add_note(
+            "the members' hashes were not compared, because a member applies no writes while it hashes this much data. Each \
+             verification will stall one follower and its clients, for up to 10 s per GB",
+        );
     }
     if hashes.iter().any(|hash| hash.compact_revision == hashes[0].compact_revision && hash.value != hashes[0].value) {
         problems.push("etcd's members hold different data: repair that cluster first".into());
@@ -108,6 +127,11 @@ async fn check(shared: &Shared, compare_hashes: bool) -> Result<u64> {
         shared.mailbox.add_note("authentication is on: close etcd's client port to other clients before the switch");
     }
     fence::lift(shared, first_voter, 0).await?;
+    if is_thorough && matches!(shared.move_state().phase, Phase::None | Phase::Following) {
+        let note = capacity::measure(shared, first_voter).await;
+        shared.mailbox.add_note(note.unwrap_or_else(|error| format!("etcd's speed cannot be measured: {error}")));
+    }
+    problems.extend(monitor::alarm(shared).filter(|alarm| is_thorough && !report::alarms(shared).contains(alarm)));
     problems.extend(report::alarms(shared));
     let (applied_state, state) = (shared.applied(), shared.move_state());
     if state.phase == Phase::None
@@ -123,16 +147,18 @@ async fn start(shared: &Shared, restart: bool) -> Result<()> {
     if phase != Phase::None && !restart {
         return Ok(());
     }
-    let cluster_id = check(shared, false).await?;
+    let cluster_id = check(shared, MoveCommand::Start { restart }).await?;
     if phase == Phase::None {
         claim(shared).await?;
+    } else if shared.move_state().is_sealed && shared.move_state().cluster_id != cluster_id {
+        shared.commit(&MoveOp::Unsealed).await?; // The sealed cluster is gone.
     }
     shared.commit(&MoveOp::Start { cluster_id }).await.map(drop)
 }
 
 async fn finish(shared: &Shared) -> Result<()> {
-    shared.commit(&MoveOp::CloseRollback { reason: "the move is being finished".into() }).await?;
-    shared.mailbox.add_note(match fence::raise_final(shared).await {
+    shared.commit(&MoveOp::CloseRollback { reason: FINISHING.into() }).await?;
+    shared.mailbox.add_note(match fence::keep_final(shared).await {
         Ok(_) => "etcd is fenced by a CORRUPT alarm, and can be shut down".into(),
         Err(error) => format!("etcd could not be fenced ({error}): make sure that it stays shut down"),
     });

@@ -97,6 +97,13 @@ pub enum Error {
     /// The problems that a check has found, or the conditions that block a step.
     #[error("{}", .0.join("\n"))]
     Blocked(Vec<String>),
+    #[error("`move-servers` names this cluster itself; name the client URLs of etcd's members")]
+    SourceIsSelf,
+    #[error(
+        "`move-servers` leads to the cluster {cluster_id:x}, but the move began with {expected_id:x}; correct it, or see \
+         `quorate move status` if etcd was replaced"
+    )]
+    OtherCluster { cluster_id: u64, expected_id: u64 },
     #[error("no move has been started; run `quorate move start`")]
     NotStarted,
     #[error("this step is not possible while this cluster is {0}")]

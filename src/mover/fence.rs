@@ -5,7 +5,7 @@
 //! deposed leader can therefore never lift its successor's fence.
 //!
 //! The *seal* is authentication with a password that only this cluster knows. The seal replaces the fence during reverse
-//! replication. If etcd already uses authentication, the operator closes its client port instead.
+//! replication. If etcd has users of its own, the operator closes its client port instead.
 
 use quorate_base::Nanos;
 use quorate_realms::kv::move_state::MoveOp;
@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 use crate::leases;
 use crate::ms;
 use crate::shared::Shared;
-use crate::source::SEAL_USER;
+use crate::source::{SEAL_USER, SourceMember};
 
 /// A fence's alarm uses the member id `FENCE_ID_BASE` plus the fence number. The upper 32 bits spell "quor".
 const FENCE_ID_BASE: u64 = 0x7175_6f72 << 32;
@@ -38,10 +38,23 @@ pub async fn raise(shared: &Shared, member: usize, fence_number: u64) -> Result<
     if is_raised { Ok(response.header.unwrap_or_default().revision) } else { Err(Error::FenceUnconfirmed) }
 }
 
-/// Raises a fence that belongs to no switch, and that the mover therefore never lifts.
-pub async fn raise_final(shared: &Shared) -> Result<()> {
+/// Raises a fence that belongs to no switch, and that the mover therefore never lifts. Repeating this is harmless.
+///
+/// A restore may give etcd a new cluster id. The mover fences such a cluster only at an address at which it has seen the source, so
+/// that a typo in `move-servers` cannot stop an unrelated cluster.
+pub async fn keep_final(shared: &Shared) -> Result<()> {
+    let is_successor = |member: &SourceMember| {
+        member.was_source && member.status.as_ref().is_ok_and(|status| status.cluster_id != shared.applied().cluster_id)
+    };
+    let member =
+        shared.best_member().or_else(|error| shared.members.borrow().iter().position(is_successor).ok_or(error))?;
     let fence_number = shared.move_state().fences + 1;
-    raise(shared, shared.best_member()?, fence_number).await.map(drop)
+    let alarms = call_alarm(shared, member, AlarmAction::Get, 0).await?.alarms;
+    if alarms.iter().all(|alarm| alarm.member_id != FENCE_ID_BASE + fence_number) {
+        raise(shared, member, fence_number).await?;
+    }
+    ["revision", "fence"].into_iter().for_each(|fact| shared.confirm(fact));
+    Ok(())
 }
 
 /// Sends a request that passes through etcd's log, as the request of `raise` does, but has no effect. Returns etcd's revision.

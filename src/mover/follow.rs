@@ -8,21 +8,33 @@ use quorate_realms::kv::move_state::{MoveOp, Phase};
 use quorate_wire::etcd::{WatchResponse, rpc};
 
 use crate::error::{Error, Result};
+use crate::feed::Feed;
 use crate::load::{self, ChangeBatcher};
 use crate::ms;
 use crate::shared::Shared;
 use crate::source::{CALL_TIMEOUT, PROBE_KEY, probe_request};
 use crate::translate::event_record;
-use crate::{fence, leases};
+use crate::{fence, history, leases, verification};
 
 /// The watch is reopened if the copy lags and makes no progress for this long.
 const STALL_TIMEOUT: Nanos = ms(3000);
 
+/// After a command with several revisions, the mover lets the next ones accumulate. Each command costs every node a write to its log.
+const LINGER_PER_REVISION: Nanos = ms(1);
+const LINGER_MAX: Nanos = ms(10);
+
 pub async fn run(shared: &Shared) {
     let watch_task = shared.run_periodically("following", ms(0), async || {
-        let member = shared.wait_for(|| shared.best_member().ok()).await;
-        let result = or(watch(shared, member), detect_stall(shared, member)).await;
-        shared.leader.borrow_mut().watch_member = None;
+        let feed = shared.leader.borrow_mut().feed.take();
+        let member = match &feed {
+            Some(feed) => feed.member,
+            None => shared.wait_for(|| shared.best_member().ok()).await,
+        };
+        let result = or(watch(shared, member, feed), detect_stall(shared, member)).await;
+        let leader = &mut *shared.leader.borrow_mut();
+        leader.watch_member = None;
+        // Behind a proxy, the end of the watch may be the only sign of a restore. The seal ends the watch too.
+        leader.restart_count += u64::from(!shared.move_state().is_sealed);
         result
     });
     let lag_task = shared.run_periodically("reading etcd's revision", ms(200), || measure_lag(shared));
@@ -49,6 +61,11 @@ pub async fn run(shared: &Shared) {
         }
         Ok(())
     });
+    or(or(watch_task, lag_task), or(or(lease_task, compaction_task), or(user_task, reopen_source(shared)))).await;
+}
+
+/// Removes the fences and the seal that earlier switches have left on etcd.
+pub async fn reopen_source(shared: &Shared) {
     let fence_task = shared.run_periodically("lifting the fence", ms(1000), async || {
         let last_finished_fence =
             shared.move_state().fences.saturating_sub(u64::from(shared.move_state().phase != Phase::Following));
@@ -58,7 +75,7 @@ pub async fn run(shared: &Shared) {
         let _guard = shared.copy_lock.lock(shared).await;
         fence::unseal(shared).await
     });
-    or(or(watch_task, lag_task), or(or(lease_task, compaction_task), or(user_task, or(fence_task, seal_task)))).await;
+    or(fence_task, seal_task).await;
 }
 
 /// The position of an event in etcd's history.
@@ -70,14 +87,22 @@ struct Position {
 }
 
 /// Watches all keys on an etcd member and applies the events to the local copy, until the watch fails.
-async fn watch(shared: &Shared, member: usize) -> Result<()> {
-    // Invalidate the last verification, because etcd may have been restored from a backup since the last watch.
-    shared.leader.borrow_mut().restart_count += 1;
+async fn watch(shared: &Shared, member: usize, feed: Option<Feed>) -> Result<()> {
     let revision = shared.commit(&MoveOp::ClearVerification).await?.revision;
-    shared.source_revision(member).await?; // This linearizable read makes the member catch up, and gets a token if needed.
+    // The linearizable read makes the member catch up, and gets a token if needed.
+    if shared.source_revision(member).await? < revision {
+        return Err(Error::SourceInDoubt); // The monitor reports this.
+    }
+    let is_uninterrupted = feed.is_some() || verification::is_connection_verified(shared, member);
+    let mut feed = feed.unwrap_or_else(|| Feed::open(shared, member, revision + 1));
+    if !is_uninterrupted && !history::is_equal(shared, member, revision, revision).await? {
+        return shared
+            .report_surprise(format!("etcd has another history up to revision {revision}: it was restored"))
+            .await;
+    }
     let applied_changes = shared.move_state().partial_changes;
     shared.leader.borrow_mut().resume_revision = revision + u64::from(applied_changes > 0);
-    let call = shared.watch(member, (&[0], &[0]), revision + 1);
+    let mut last_proposed_revision = revision;
     let mut next_position = Position { revision: revision + 1, index: 0 };
     let (mut batcher, mut complete_revision) = (ChangeBatcher::default(), revision);
     // Where the last proposed command ends: the last complete revision, and the number of changes that it has of the next
@@ -92,9 +117,7 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
             batcher.wait_for_pending(0).await?;
             std::future::pending().await
         };
-        let next_response = async { Ok::<_, Error>(shared.next_message::<WatchResponse>(&call).await?) };
-        let response = or(next_response, proposal_failure).await?;
-        let response = response.ok_or_else(|| Error::WatchEnded(call.url.clone()))?;
+        let (response, call) = (or(feed.next(shared), proposal_failure).await?, &feed.call);
         if response.compact_revision != 0 {
             let revision = complete_revision + 1;
             tracing::warn!("move: etcd has compacted revision {revision} before it was copied, so it is loaded again");
@@ -108,7 +131,8 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
             shared.leader.borrow_mut().watch_member = Some(member);
             shared.clear_error("following");
         }
-        for record in response.events.iter().map(event_record) {
+        // A watch that began before the load repeats some revisions of the snapshot.
+        for record in response.events.iter().map(event_record).filter(|record| record.mod_revision > revision) {
             if record.mod_revision == next_position.revision + 1 && next_position.index > 0 {
                 complete_revision = next_position.revision;
                 next_position = Position { revision: record.mod_revision, index: 0 };
@@ -133,8 +157,13 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
             next_position = Position { revision: next_position.revision + 1, index: 0 };
         }
         // Collect more changes into the same command while further responses are waiting.
-        if !call.has_message() && !batcher.is_empty() && next_position.index == 0 {
+        if !feed.has_response() && !batcher.is_empty() && next_position.index == 0 {
             batcher.propose(shared, make_command(complete_revision, 0)).await?;
+            let revision_count = complete_revision - std::mem::replace(&mut last_proposed_revision, complete_revision);
+            let linger = Nanos(LINGER_PER_REVISION.0 * revision_count.saturating_sub(1)).min(LINGER_MAX);
+            feed.call.pause_input(true);
+            shared.sleep(linger).await;
+            feed.call.pause_input(false);
         }
     }
 }
@@ -162,13 +191,8 @@ async fn detect_stall(shared: &Shared, member: usize) -> Result<()> {
 
 /// Measures how long the copy needs to reach etcd's current revision.
 async fn measure_lag(shared: &Shared) -> Result<()> {
-    let local_revision = shared.applied().revision;
     let revision = async { Ok::<_, Error>(shared.source_revision(shared.best_member()?).await?) }.await;
     let revision = revision.inspect_err(|_| shared.leader.borrow_mut().lag = None)?;
-    if revision < local_revision {
-        let reason = format!("etcd is at revision {revision}, behind its copy: it has lost data or was restored");
-        shared.commit(&MoveOp::Verified { revision: local_revision, failure: Some(reason) }).await?;
-    }
     shared.record_lag(|| shared.applied().revision >= revision).await;
     Ok(())
 }

@@ -11,7 +11,7 @@ use tracing::Instrument;
 use crate::error::{Error, Result};
 use crate::ms;
 use crate::shared::{LeaderState, Shared};
-use crate::{commands, fence, follow, leases, load, reverse_replication, verification};
+use crate::{commands, fence, follow, leases, load, monitor, reverse_replication, verification};
 
 /// A group of phases that run the same tasks. The tasks restart whenever the mode changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +20,8 @@ enum Mode {
     /// The mover loads a snapshot of etcd. The field counts the loads, so that each new load is a new mode and restarts the task.
     Loading(u64),
     Following,
+    /// etcd is the primary, and the copy differs from it.
+    Diverged,
     ReverseReplicating,
     /// This cluster is the primary, and rollback is no longer possible.
     RollbackClosed,
@@ -31,6 +33,7 @@ fn current_mode(shared: &Shared) -> Mode {
         _ if shared.leader.borrow().is_paused => Mode::Idle,
         Phase::None => Mode::Idle,
         Phase::Loading => Mode::Loading(state.loads),
+        _ if state.is_diverged() => Mode::Diverged,
         Phase::Following | Phase::Fencing => Mode::Following,
         _ if state.is_reverse_replicating() => Mode::ReverseReplicating,
         _ => Mode::RollbackClosed,
@@ -91,7 +94,9 @@ async fn run_modes(shared: &Shared) {
             *leader = LeaderState {
                 owner,
                 is_paused,
-                restart_count: restart_count + 1,
+                restart_count,
+                verified: leader.verified.take().filter(|_| matches!(mode, Mode::Following | Mode::ReverseReplicating)),
+                feed: leader.feed.take().filter(|_| mode == Mode::Following),
                 lease_sync_requests,
                 lease_renewals,
                 lag_history,
@@ -100,22 +105,24 @@ async fn run_modes(shared: &Shared) {
         }
         let phase = crate::report::phase_name(shared.move_state().phase);
         tracing::info!("move: {phase}");
+        let monitor_task =
+            async { if mode == Mode::Idle { std::future::pending().await } else { monitor::run(shared).await } };
         let span = tracing::error_span!("move", %phase);
-        or(shared.wait_until(|| current_mode(shared) != mode), run_mode(shared, mode)).instrument(span).await;
+        or(shared.wait_until(|| current_mode(shared) != mode), or(run_mode(shared, mode), monitor_task))
+            .instrument(span)
+            .await;
     }
 }
 
 async fn run_mode(shared: &Shared, mode: Mode) {
     let client_count_task = shared.run_periodically("", ms(5000), async || {
         let _guard = shared.copy_lock.lock(shared).await;
-        shared.count_clients().await;
+        shared.count_clients(2).await;
         Ok(())
     });
     match mode {
         Mode::Idle => std::future::pending().await,
-        // etcd needs no fence, because the seal (see the module `fence`) already locks other clients out. If the seal is gone,
-        // the operator has reopened etcd on purpose.
-        Mode::RollbackClosed if !shared.move_state().password.is_empty() => std::future::pending().await,
+        Mode::Diverged => follow::reopen_source(shared).await,
         Mode::Loading(_) => {
             let load = async || {
                 let result = load::run(shared).await;
@@ -128,7 +135,7 @@ async fn run_mode(shared: &Shared, mode: Mode) {
         Mode::Following => or(follow::run(shared), or(verification::run(shared), client_count_task)).await,
         Mode::ReverseReplicating => or(reverse_replication::run(shared), client_count_task).await,
         Mode::RollbackClosed => {
-            shared.run_periodically("fencing etcd", ms(10_000), || fence::raise_final(shared)).await
+            shared.run_periodically("fencing etcd", monitor::INTERVAL, || fence::keep_final(shared)).await
         }
     }
 }

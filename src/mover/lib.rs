@@ -12,25 +12,30 @@
 //! | module | purpose |
 //! |---|---|
 //! | `leader` | on the leader: runs the tasks of the current phase |
-//! | `commands`, `switch`, `report`, `mailbox` | the operator's commands and the status report |
-//! | `load`, `follow` | copy etcd's data while etcd is the primary |
+//! | `commands`, `switch`, `capacity`, `report`, `mailbox` | the operator's commands and the status report |
+//! | `load`, `follow`, `feed` | copy etcd's data while etcd is the primary |
 //! | `reverse_replication`, `replay`, `send` | replay this cluster's revisions on etcd |
-//! | `leases`, `fence`, `verification` | parts that both directions share |
+//! | `monitor`, `history`, `verification` | notice when etcd differs from what the mover expects |
+//! | `leases`, `fence` | parts that both directions share |
 //! | `relay`, `translate`, `compare` | on every node: forward client requests to etcd |
 //! | `source`, `links` | etcd's members, and the connections to them |
 //! | `shared`, `config`, `error` | the shared state, timers, and commands for the log |
 
+mod capacity;
 mod commands;
 mod compare;
 mod config;
 mod error;
+mod feed;
 mod fence;
 mod follow;
+mod history;
 mod leader;
 mod leases;
 mod links;
 mod load;
 mod mailbox;
+mod monitor;
 mod relay;
 mod replay;
 mod report;

@@ -48,6 +48,7 @@ struct CallInput {
     is_write: bool,
     messages: VecDeque<Vec<u8>>,
     unread_bytes: usize,
+    is_paused: bool,
     result: Option<Result<(), CallError>>,
 }
 
@@ -247,8 +248,9 @@ impl Links {
     }
 
     pub fn wants_input(&self, id: LinkId) -> bool {
-        let has_capacity =
-            |link: &Link| link.calls.values().all(|input| input.borrow().unread_bytes < UNREAD_BYTES_MAX);
+        let has_capacity = |link: &Link| {
+            link.calls.values().all(|input| input.borrow().unread_bytes < UNREAD_BYTES_MAX && !input.borrow().is_paused)
+        };
         self.by_id.get(&id).is_some_and(|link| link.is_shared || has_capacity(link))
     }
 
@@ -271,6 +273,11 @@ impl Call {
             }
             None => input.result.clone().map(|end| end.map(|()| None)),
         }
+    }
+
+    /// While a stream is paused, its messages do not wake the mover.
+    pub fn pause_input(&self, is_paused: bool) {
+        self.input.borrow_mut().is_paused = is_paused;
     }
 
     pub fn has_message(&self) -> bool {

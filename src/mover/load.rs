@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 
+use futures_lite::future::or;
 use quorate_bolt::Database;
 use quorate_bolt::records::{self, Change};
 use quorate_realms::kv::move_state::MoveOp;
@@ -11,6 +12,7 @@ use quorate_realms::kv::{KeyChange, put_change};
 use quorate_wire::etcd::{EmptyRequest, SnapshotResponse, rpc};
 
 use crate::error::{Error, Result};
+use crate::feed::Feed;
 use crate::leases;
 use crate::ms;
 use crate::shared::{CommitReply, LoadProgress, Shared};
@@ -83,7 +85,16 @@ pub async fn clear(shared: &Shared) -> Result<()> {
 pub async fn run(shared: &Shared) -> Result<()> {
     shared.leader.borrow_mut().load_progress = LoadProgress { step: "clearing", bytes: 0, total_bytes: 0 };
     clear(shared).await?;
-    let (mut database, total_bytes) = download(shared, shared.best_member()?).await?;
+    let member = shared.best_member()?;
+    let mut feed = Feed::open(shared, member, shared.source_revision(member).await? + 1);
+    let loaded = or(feed.store(shared), copy_snapshot(shared, member)).await?;
+    shared.leader.borrow_mut().feed = Some(feed);
+    shared.commit(&loaded).await.map(drop)
+}
+
+/// Returns the command that completes the load.
+async fn copy_snapshot(shared: &Shared, member: usize) -> Result<MoveOp> {
+    let (mut database, total_bytes) = download(shared, member).await?;
     shared.clear_error("loading");
     commit_users(shared, &mut database).await?;
     leases::commit(shared, &snapshot::read_leases(&mut database)?).await?;
@@ -105,8 +116,7 @@ pub async fn run(shared: &Shared) -> Result<()> {
     batcher.propose(shared, |changes| MoveOp::Load { changes }).await?;
     batcher.wait_for_pending(0).await?;
     let compacted = snapshot::read_compact_revision(&mut database)?;
-    shared.commit(&MoveOp::Loaded { revision, compacted }).await?;
-    Ok(())
+    Ok(MoveOp::Loaded { revision, compacted })
 }
 
 /// Copies etcd's users and roles. This requires downloading a whole snapshot, because etcd reveals password hashes nowhere else.

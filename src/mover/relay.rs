@@ -81,6 +81,7 @@ impl Relay<'_> {
             // two polls, in which case this node would see no change.
             Phase::Returning if has_elapsed(ROLLBACK_WAIT_MAX) => Some(RelayResult::Retry),
             Phase::Loading => Some(rejection(Status::Loading)),
+            _ if shared.applied().move_state.is_diverged() => Some(rejection(Status::Diverged)),
             _ if has_elapsed(WAIT_MAX) => Some(rejection(Status::Moved)),
             Phase::Following if has_elapsed(DISCONNECTED_WAIT_MAX) && shared.best_member().is_err() => {
                 Some(rejection(Status::Moved))
@@ -129,9 +130,13 @@ impl Relay<'_> {
         };
         let op = op.ok_or_else(|| rejection(Status::Malformed))?;
         let (path, request) = translate::encode_request(&op);
+        let local_revision = shared.applied().revision;
         let SourceResponse { responses, switches } = self.send(path, &[&request]).await?;
         let response = responses.concat();
         let revision = header_revision(&response);
+        if matches!(self.request.kind, ops::PUT | ops::UPDATE) && revision < local_revision {
+            return Err(RelayResult::Unknown); // etcd was restored, and the leader has not noticed that yet.
+        }
         let compact_revision = if let Op::Compact { revision } = op { revision } else { 0 };
         // Acknowledge the write only once the local copy has its revision. If this cluster has become the primary meanwhile, it
         // has etcd's revisions only up to `switch_revision`, and a write with a later revision is lost.
@@ -139,6 +144,7 @@ impl Relay<'_> {
             let applied_state = shared.applied();
             let has_write = applied_state.revision >= revision && applied_state.compacted >= compact_revision;
             match applied_state.move_state.switches.wrapping_sub(switches) {
+                0 if applied_state.move_state.is_diverged() => Some(false),
                 0 => (applied_state.move_state.is_following() && has_write).then_some(true),
                 switch_count => Some(switch_count == 1 && revision <= applied_state.move_state.switch_revision),
             }
@@ -218,13 +224,14 @@ pub async fn run_read_barrier(shared: &Shared) {
         let member = shared.wait_for(|| shared.best_member().ok().filter(|_| take_request())).await;
         let round = shared.barrier.borrow().last_started_round + 1;
         shared.barrier.borrow_mut().last_started_round = round;
+        let local_revision = shared.applied().revision;
         match shared.source_revision(member).await {
-            Ok(revision) => {
+            Ok(revision) if revision >= local_revision => {
                 let barrier = &mut *shared.barrier.borrow_mut();
                 barrier.last_successful_round = round;
                 barrier.revision = revision;
             }
-            Err(_) => shared.sleep(RETRY_INTERVAL).await,
+            _ => shared.sleep(RETRY_INTERVAL).await,
         }
         shared.barrier.borrow_mut().last_finished_round = round;
     }

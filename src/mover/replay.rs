@@ -72,6 +72,21 @@ pub struct ReplayRequest {
 }
 
 impl ReplayRequest {
+    /// A request for as many small puts as can be joined. Its compares never hold.
+    pub fn probe() -> ReplayRequest {
+        let single = |number| {
+            let key = crate::source::PROBE_KEY.to_vec();
+            let compare = Compare { key: key.clone(), end: Vec::new(), op: CompareOp::Equal, target: Target::Mod(1) };
+            let then = vec![Step::Put(Put { key, value: vec![0; 256], lease: 0, flags: 0 })];
+            let nodes = vec![Node { compares: vec![compare; 2], then, ..Node::default() }];
+            let (path, request) = encode_request(&Op::Txn(Txn { nodes }));
+            ReplayRequest { revisions: number..=number, path, request, required_revision: 0, is_small: true }
+        };
+        let mut probe = single(1);
+        while probe.try_join(&single(probe.revisions.end() + 1), 0) {}
+        probe
+    }
+
     /// Merges `next` into this request, and returns false if that is not possible. The merged transaction tries the newest
     /// revision first and nests the earlier revisions in its else branch, so each copy of it creates whichever revision is next.
     /// `replicated_revision` is the last revision that etcd has confirmed.

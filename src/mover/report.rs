@@ -5,14 +5,14 @@ use quorate_realms::kv::move_state::{Phase, Verification};
 use serde_json::{Value, json};
 
 use crate::mailbox::MoveCommand;
-use crate::ms;
 use crate::shared::{LoadProgress, Shared};
 use crate::source::{ClientCounts, SEAL_USER};
-use crate::verification::{self, AGE_MAX_MS};
+use crate::verification;
+use crate::{monitor, ms};
 
 /// The replication lag from which the report no longer shows the health as green.
 const LAG_MAX: Nanos = ms(1000);
-/// The maximum lag at which a switch or rollback may begin.
+/// The maximum lag at which a switch may begin.
 const SWITCH_LAG_MAX: Nanos = ms(250);
 /// The number of entries in `LeaderState::lag_history`, which gets one entry per second.
 const LAG_HISTORY_MAX: usize = 300;
@@ -31,13 +31,12 @@ pub fn phase_name(phase: Phase) -> &'static str {
 /// measurement in progress if that is longer. The first measurement counts only once it has finished or exceeded
 /// `SWITCH_LAG_MAX`.
 fn lag(shared: &Shared) -> Option<Nanos> {
+    if monitor::silence(shared).is_some() {
+        return None;
+    }
     let leader = shared.leader.borrow();
     let pending_lag = leader.lagging_since.map(|since| shared.now().since(since));
     leader.lag.max(pending_lag.filter(|pending_lag| leader.lag.is_some() || *pending_lag > SWITCH_LAG_MAX))
-}
-
-pub fn is_lag_too_high(shared: &Shared) -> bool {
-    lag(shared) > Some(SWITCH_LAG_MAX)
 }
 
 pub fn alarms(shared: &Shared) -> Vec<String> {
@@ -53,12 +52,14 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
         add_blocker(false, &format!("rollback is no longer possible: {reason}. Use `quorate export etcd` to return"));
         return blockers;
     }
-    match &state.verification {
+    match &verification::last_result(shared) {
         None => add_blocker(true, "the data of both systems has not been verified yet"),
         Some(Verification { failure: Some(reason), .. }) => {
             add_blocker(false, &format!("verification has failed: {reason}. Run `quorate move start --reload`"))
         }
-        Some(verification) if shared.wall_ms.get().abs_diff(verification.wall_ms) > AGE_MAX_MS => {
+        Some(verification)
+            if shared.wall_ms.get().abs_diff(verification.wall_ms) > 2 * verification::interval_ms(shared) =>
+        {
             add_blocker(true, "the last verification is too old")
         }
         Some(_) if verification::is_missing(shared) => {
@@ -69,7 +70,8 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
     match (shared.best_member(), lag(shared)) {
         (Err(error), _) => add_blocker(true, &error.to_string()),
         (_, None) => add_blocker(true, "the lag has not been measured yet"),
-        (_, Some(lag)) if is_lag_too_high(shared) => {
+        // A rollback slows the writes down until etcd has caught up.
+        (_, Some(lag)) if lag > SWITCH_LAG_MAX && state.is_following() => {
             add_blocker(true, &format!("the lag is {} ms; lower the load", lag.as_millis()))
         }
         _ => {}
@@ -90,13 +92,24 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
         let advice = "close its client port to them, and pass --port-closed";
         add_blocker(false, &format!("etcd's users could write there after the switch: {advice}"));
     }
+    let users = shared.leader.borrow().findings.users.join(", ");
+    if !users.is_empty() && !is_port_closed {
+        let advice = "delete them, or close etcd's client port and pass --port-closed";
+        add_blocker(false, &format!("the seal would admit etcd's users ({}): {advice}", users.escape_debug()));
+    }
     if ignore_clients {
         return blockers;
     }
     for (server, member) in shared.config.servers.iter().zip(shared.members.borrow().iter()) {
         let url = server.url();
         match member.client_counts {
-            Some(ClientCounts { watches: 0, .. }) => {}
+            Some(ClientCounts { watches: 0, keep_alives: 0 }) => {}
+            Some(ClientCounts { watches: 0, keep_alives }) => add_blocker(
+                false,
+                &format!(
+                    "{url} has {keep_alives} keep-alive streams, whose clients may hold locks: move them, or pass --ignore-clients"
+                ),
+            ),
             Some(ClientCounts { watches, .. }) => add_blocker(
                 false,
                 &format!("{url} has {watches} watches of other clients: move them, or pass --ignore-clients"),
@@ -113,8 +126,13 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
 
 /// Publishes the report to the mailbox periodically, and whenever the phase or the leadership changes.
 pub async fn publish(shared: &Shared) {
-    let mut next_sample_at = Nanos(0);
+    let (mut next_sample_at, mut logged_alarm) = (Nanos(0), None);
     loop {
+        let alarm = monitor::alarm(shared);
+        if let Some(text) = alarm.as_ref().filter(|_| alarm != logged_alarm) {
+            tracing::error!("move: {text}");
+        }
+        logged_alarm = alarm;
         if shared.now() >= next_sample_at && shared.move_state().phase != Phase::None {
             let lag = lag(shared).map(Nanos::as_millis);
             let lag_history = &mut shared.leader.borrow_mut().lag_history;
@@ -173,13 +191,14 @@ fn report(shared: &Shared) -> Value {
         command.into_iter().flat_map(|command| find_blockers(shared, command)).map(|blocker| blocker.text).collect();
     let (blockers, rollback_blockers) =
         if command == Some(MoveCommand::BACK) { (Vec::new(), reasons) } else { (reasons, Vec::new()) };
-    let age_ms =
-        state.verification.as_ref().map(|verification| shared.wall_ms.get().saturating_sub(verification.wall_ms));
-    let has_failed = state.close_reason.is_some()
-        || state.verification.as_ref().is_some_and(|verification| verification.failure.is_some());
-    let is_healthy = age_ms.is_some_and(|age| age <= AGE_MAX_MS)
+    let (verification, alarm) = (verification::last_result(shared), monitor::alarm(shared));
+    let age_ms = verification.as_ref().map(|verification| shared.wall_ms.get().saturating_sub(verification.wall_ms));
+    let ages = leader.findings.checked_at.iter().map(|(fact, time)| (*fact, shared.now().since(*time).as_millis()));
+    let has_failed = state.close_reason.is_some() || state.failure().is_some();
+    let is_healthy = age_ms.is_some_and(|age| age <= 2 * verification::interval_ms(shared))
         && lag.is_some_and(|lag| lag < LAG_MAX)
         && shared.best_member().is_ok()
+        && alarm.is_none()
         && (applied_state.leader_epoch.is_none() || !verification::is_missing(shared));
     let etcd_revision =
         shared.members.borrow().iter().filter_map(|member| Some(member.status.as_ref().ok()?.revision)).max();
@@ -202,7 +221,9 @@ fn report(shared: &Shared) -> Value {
         "bytes": applied_state.bytes,
         "members": members(shared),
         "lag": { "ms": lag.map(Nanos::as_millis), "revisions": lag_revisions, "history": leader.lag_history },
-        "verification": state.verification.as_ref().map(|verification| json!({
+        "alarm": alarm,
+        "ages_ms": Value::from_iter(ages.chain(age_ms.map(|age| ("hash", age)))),
+        "verification": verification.as_ref().map(|verification| json!({
             "revision": verification.revision,
             "age_s": age_ms.map(|age| age / 1000),
             "equal": verification.failure.is_none(),

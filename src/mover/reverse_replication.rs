@@ -14,10 +14,10 @@ use crate::ms;
 use crate::replay::{OrderGuards, ReplayRequest, RevisionChanges};
 use crate::send::{QueuedRequest, Sender};
 use crate::shared::{LeaseSync, Shared};
-use crate::{fence, follow, leases, verification};
+use crate::{fence, follow, history, leases, monitor, verification};
 
 /// The maximum number and total size of the queued requests that etcd has not confirmed yet.
-const QUEUE_MAX: usize = 1024;
+const QUEUE_MAX: usize = 128;
 const QUEUE_BYTES_MAX: usize = 16 << 20;
 /// The minimum interval between two read views. Views are costly, because later writes must copy each page that they change.
 const VIEW_INTERVAL_MIN: Nanos = ms(2);
@@ -41,7 +41,7 @@ pub async fn run(shared: &Shared) {
         let result = ReverseReplicator { shared, member, queue, queued_bytes }.run().await;
         shared.leader.borrow_mut().replicated_revision = None;
         match result {
-            Err(Error::Diverged(reason)) => close_rollback(shared, reason).await,
+            Err(Error::Diverged(reason)) => shared.report_surprise(reason).await,
             result => result,
         }
     });
@@ -51,13 +51,11 @@ pub async fn run(shared: &Shared) {
         Ok(())
     });
     let progress_task = shared.run_periodically("recording etcd's revision", ms(500), async || {
-        let failure = shared.move_state().verification.as_ref().and_then(|verification| verification.failure.clone());
-        let replicated_revision = shared.leader.borrow().replicated_revision;
-        match (failure, replicated_revision.filter(|revision| *revision > shared.move_state().replicated_revision)) {
-            (Some(reason), _) => close_rollback(shared, format!("verification has failed: {reason}")).await,
-            (_, Some(revision)) => shared.commit(&MoveOp::Replicated { revision }).await.map(drop),
-            _ => Ok(()),
+        let revision = shared.leader.borrow().replicated_revision.unwrap_or(0);
+        if revision > shared.move_state().replicated_revision {
+            shared.commit(&MoveOp::Replicated { revision }).await?;
         }
+        Ok(())
     });
     // Copy any compaction that etcd runs on its own, because verification compares hashes, which agree only if both clusters have
     // the same compaction revision.
@@ -69,11 +67,6 @@ pub async fn run(shared: &Shared) {
         or(or(lag_task, progress_task), verification::run(shared)),
     )
     .await;
-}
-
-async fn close_rollback(shared: &Shared, reason: String) -> Result<()> {
-    tracing::error!("move: rollback is no longer possible: {reason}");
-    shared.commit(&MoveOp::CloseRollback { reason }).await.map(drop)
 }
 
 struct ReverseReplicator<'a> {
@@ -89,16 +82,18 @@ impl ReverseReplicator<'_> {
         let fence_count = shared.move_state().fences;
         fence::lift(shared, member, fence_count).await?;
         let etcd_revision = shared.source_revision(member).await?;
-        let replicated_revision = shared.move_state().replicated_revision;
         leases::keep_alive(shared, &leases::list(shared, member).await?);
-        // Requests of an earlier attempt may have succeeded. Only a new verification can show that all of etcd's revisions came
-        // from this cluster.
-        shared.leader.borrow_mut().restart_count += 1;
         let local_revision = shared.commit(&MoveOp::ClearVerification).await?.revision;
+        let replicated_revision = shared.move_state().replicated_revision;
         if !(replicated_revision..=local_revision).contains(&etcd_revision) {
             return Err(Error::Diverged(format!(
                 "etcd is at revision {etcd_revision}, but it should be between {replicated_revision} and {local_revision}"
             )));
+        }
+        // The newest revisions may come from an earlier attempt, or from another client.
+        let is_untouched = etcd_revision == shared.move_state().switch_revision;
+        if !is_untouched && !history::is_equal(shared, member, replicated_revision, etcd_revision).await? {
+            return Err(Error::Diverged(monitor::foreign_write(etcd_revision)));
         }
         shared.leader.borrow_mut().replicated_revision = Some(etcd_revision);
         or(self.enqueue_loop(etcd_revision), self.send_loop()).await

@@ -19,8 +19,8 @@ use crate::shared::Shared;
 use crate::source::CALL_TIMEOUT;
 
 /// The maximum number of calls in flight.
-const CALLS_MAX: usize = 256;
-const ECHO: CallSpec<'_> =
+const CALLS_MAX: usize = 128;
+pub const ECHO: CallSpec<'_> =
     CallSpec { path: rpc::HEALTH_CHECK.path, messages: &[&[]], token: &[], timeout: Some(CALL_TIMEOUT) };
 
 pub struct QueuedRequest {
@@ -49,11 +49,9 @@ impl QueuedRequest {
             Ok((true, revision)) if revisions.contains(&revision) => Ok(revision),
             Ok((false, revision)) if revision + 1 < first_revision => Ok(0),
             // etcd already has this revision, perhaps because a request from a lost connection arrived late. The error only
-            // restarts replication, because the next verification detects any divergence.
+            // restarts replication, which then compares the histories.
             Ok((false, revision)) if revision >= first_revision => Err(Error::AlreadyReplayed(revision)),
-            Ok(_) => Err(Error::Diverged(format!(
-                "another client has written to etcd, or a lease has expired there, near revision {first_revision}"
-            ))),
+            Ok(_) => Err(Error::Diverged(crate::monitor::foreign_write(first_revision))),
             Err(failure) if fatal_errors.iter().any(|text| failure.contains(text)) => {
                 Err(Error::Diverged(format!("etcd rejects revision {first_revision}: {}", failure.text)))
             }
@@ -107,8 +105,10 @@ impl<'a> Sender<'a> {
             let ReplayRequest { path, request, .. } = &entry.replay;
             let token = shared.token.borrow();
             let spec = CallSpec { path, messages: &[request], token: &token, timeout: Some(ms(10_000)) };
+            // Go runs the newest goroutine first, and then the others in order. So the call before the last one starts last.
+            entry.calls = (1..entry.unconfirmed_count).map(|_| shared.start_call(member, &spec)).collect();
             self.echo = Some(shared.start_call(member, &ECHO));
-            entry.calls = (0..entry.unconfirmed_count).map(|_| shared.start_call(member, &spec)).collect();
+            entry.calls.push(shared.start_call(member, &spec));
             entry.sent_at = shared.now();
             entry.round = self.round;
         }

@@ -18,13 +18,15 @@ use quorate_realms::reply::{Reply, Status};
 use crate::compare::Samples;
 use crate::config::Config;
 use crate::error::{Error, Result};
+use crate::feed::Feed;
 use crate::links::Links;
 use crate::mailbox::Mailbox;
+use crate::monitor::Findings;
 use crate::ms;
 use crate::relay::ReadBarrier;
 use crate::snapshot::Spool;
 use crate::source::SourceMember;
-use crate::verification::Connection;
+use crate::verification::Verified;
 
 /// What the driver of the mover (the runtime or the simulator) provides in addition to connections.
 pub struct Services {
@@ -62,10 +64,15 @@ pub struct LeaderState {
     /// The number of requests so far to make etcd's leases match those of this cluster.
     pub lease_sync_requests: u64,
     pub last_lease_sync: LeaseSync,
-    /// The number of restarts of replication in either direction. Each restart invalidates the last verification.
+    /// The number of failed watches. Each of them invalidates the last verification.
     pub restart_count: u64,
-    /// The connections that were open when this mover began its last verification.
-    pub verified_connections: Vec<Connection>,
+    /// This mover's last successful verification. It outlasts a switch and a rollback.
+    pub verified: Option<Verified>,
+    /// Whether hashes are being computed.
+    pub is_verifying: bool,
+    pub findings: Findings,
+    /// The watch that a load hands over to the next phase.
+    pub feed: Option<Feed>,
     /// The highest revision that the copy had applied, fully or in part, when the watch started.
     pub resume_revision: u64,
     /// The alarms on etcd that the mover did not raise.

@@ -51,11 +51,18 @@ pub struct SourceMember {
     pub client_counts: Option<ClientCounts>,
     /// Whether the last request for the member's metrics, from which `client_counts` comes, completed in time.
     pub is_counted: bool,
+    /// Whether this process has seen a member of the source cluster at this address.
+    pub was_source: bool,
 }
 
 impl Default for SourceMember {
     fn default() -> SourceMember {
-        SourceMember { status: Err("it has not been contacted yet".into()), client_counts: None, is_counted: false }
+        SourceMember {
+            status: Err("it has not been contacted yet".into()),
+            client_counts: None,
+            is_counted: false,
+            was_source: false,
+        }
     }
 }
 
@@ -268,6 +275,11 @@ impl Shared {
                 is_learner: status.is_learner,
             }
         });
+        let member = &mut self.members.borrow_mut()[member];
+        if member.status.as_ref().is_ok_and(|status| status.cluster_id == self.move_state().cluster_id) {
+            member.was_source = true;
+            self.confirm("cluster_id");
+        }
     }
 
     /// Keeps the status of all members current while this node may need to call etcd.
@@ -295,16 +307,30 @@ impl Shared {
     }
 
     /// Counts the watches and keep-alive streams that other clients have on each etcd member, using the member's metrics.
-    pub async fn count_clients(&self) {
+    /// The movers renew leases on short streams of their own, so this takes the lowest of up to `samples_max` counts.
+    pub async fn count_clients(&self, samples_max: usize) {
         let count_member_clients = async |member: usize| {
-            let page = self.timeout(CALL_TIMEOUT, self.fetch_metrics(member)).await;
-            self.members.borrow_mut()[member].is_counted = page.is_some();
-            let own_watch_count = u64::from(self.leader.borrow().watch_member == Some(member));
-            let client_counts = page.flatten().as_deref().and_then(parse_client_counts);
-            self.members.borrow_mut()[member].client_counts = client_counts
-                .map(|counts| ClientCounts { watches: counts.watches.saturating_sub(own_watch_count), ..counts });
+            let (mut lowest, mut is_counted) = (None::<ClientCounts>, false);
+            for _ in 0..samples_max {
+                let page = self.timeout(CALL_TIMEOUT, self.fetch_metrics(member)).await;
+                is_counted |= page.is_some();
+                let Some(counts) = page.flatten().as_deref().and_then(parse_client_counts) else { break };
+                let own_watch_count = u64::from(self.leader.borrow().watch_member == Some(member));
+                let lowest = lowest.get_or_insert(counts);
+                lowest.watches = lowest.watches.min(counts.watches.saturating_sub(own_watch_count));
+                lowest.keep_alives = lowest.keep_alives.min(counts.keep_alives);
+                if lowest.watches + lowest.keep_alives == 0 {
+                    break;
+                }
+                self.sleep(ms(20)).await;
+            }
+            let member = &mut self.members.borrow_mut()[member];
+            (member.client_counts, member.is_counted) = (lowest, is_counted);
+            lowest.is_some()
         };
-        join_all((0..self.config.servers.len()).map(count_member_clients)).await;
+        if !join_all((0..self.config.servers.len()).map(count_member_clients)).await.contains(&false) {
+            self.confirm("clients");
+        }
     }
 
     async fn fetch_metrics(&self, member: usize) -> Option<String> {

@@ -8,16 +8,16 @@ use crate::error::{Error, Result};
 use crate::mailbox::MoveCommand;
 use crate::ms;
 use crate::shared::Shared;
-use crate::{fence, follow, leases, report, verification};
+use crate::{fence, follow, leases, monitor, report, verification};
 
 /// The maximum time that a command waits for the temporary conditions that block it to clear (see `report::find_blockers`).
 const PREPARATION_TIMEOUT: Nanos = ms(30_000);
-/// If etcd has not caught up after this long, a rollback throttles writes by pausing them repeatedly for `THROTTLE_PAUSE`.
-const THROTTLE_AFTER: Nanos = ms(1000);
-const THROTTLE_PAUSE: Nanos = ms(500);
-/// If etcd lags by more than this many revisions, a rollback fails early when etcd is too slow to catch up in time. With a
-/// smaller backlog, one pause is too little to estimate etcd's speed.
-const SMALL_BACKLOG: u64 = 20_000;
+/// While etcd lags, a rollback holds the writes again and again. It gives up if etcd would need longer than this to catch up.
+const THROTTLE_TIME_MAX: Nanos = ms(300_000);
+/// A rollback estimates that time once it has held writes for this long.
+const THROTTLE_TRIAL: Nanos = ms(5_000);
+/// How often a switch counts etcd's clients before it believes that some are left.
+const CLIENT_SAMPLES_MAX: usize = 25;
 
 /// Runs one step and reports its duration.
 async fn timed_step<T>(shared: &Shared, name: &str, task: impl Future<Output = Result<T>>) -> Result<T> {
@@ -27,53 +27,52 @@ async fn timed_step<T>(shared: &Shared, name: &str, task: impl Future<Output = R
     Ok(result)
 }
 
-/// Waits until nothing blocks `command`. Fails after `PREPARATION_TIMEOUT`, or at once if a blocker is permanent.
+/// Waits until nothing blocks `command`. Fails after `PREPARATION_TIMEOUT`, or at once if a blocker is permanent. The hash of a
+/// large state may take longer than that timeout.
 async fn wait_until_unblocked(shared: &Shared, command: MoveCommand) -> Result<()> {
-    let (deadline, throttle_at) = (shared.now().plus(PREPARATION_TIMEOUT), shared.now().plus(THROTTLE_AFTER));
-    let mut has_throttled = false;
+    let deadline = shared.now().plus(PREPARATION_TIMEOUT);
     loop {
         let blockers = report::find_blockers(shared, command);
         if blockers.is_empty() {
             return Ok(());
         }
-        if shared.now() >= deadline || blockers.iter().any(|blocker| !blocker.is_transient) {
+        let is_overdue = shared.now() >= deadline && !shared.leader.borrow().is_verifying;
+        if is_overdue || blockers.iter().any(|blocker| !blocker.is_transient) {
             return Err(Error::Blocked(blockers.into_iter().map(|blocker| blocker.text).collect()));
         }
-        if matches!(command, MoveCommand::Back { .. })
-            && shared.now() >= throttle_at
-            && report::is_lag_too_high(shared)
-            && shared.leader.borrow().replicated_revision.is_some()
-        {
-            if !std::mem::replace(&mut has_throttled, true) {
-                let pause_ms = THROTTLE_PAUSE.as_millis();
-                let note = format!("etcd lags: until it has caught up, writes are held for {pause_ms} ms at a time");
-                shared.mailbox.add_note(note);
-            }
-            throttle_writes(shared, deadline).await?;
-        } else {
-            shared.sleep(ms(20)).await;
-        }
+        shared.sleep(ms(20)).await;
     }
 }
 
-/// Pauses writes briefly so that etcd can catch up, then resumes them. Fails if etcd is too slow to catch up by `deadline`.
-async fn throttle_writes(shared: &Shared, deadline: Nanos) -> Result<()> {
-    let replicated_revision = || shared.leader.borrow().replicated_revision.unwrap_or(0);
-    let (start_revision, revision) = (replicated_revision(), shared.commit(&MoveOp::Return).await?.revision);
-    let has_caught_up =
-        shared.timeout(THROTTLE_PAUSE, shared.wait_until(|| replicated_revision() >= revision)).await.is_some();
-    abort(shared).await?;
-    let (progress, backlog) =
-        (replicated_revision().saturating_sub(start_revision), revision.saturating_sub(replicated_revision()));
-    if has_caught_up {
-        shared.leader.borrow_mut().lag = Some(Nanos(0));
-    } else if backlog > SMALL_BACKLOG
-        && backlog / progress.max(1) > 4 * (deadline.since(shared.now()).0 / THROTTLE_PAUSE.0)
-    {
-        return Err(Error::Backlog(backlog));
+/// Holds writes for `hold_time` at a time, until etcd catches up within one such pause. Returns the start of that pause, which
+/// has not ended yet.
+async fn hold_until_caught_up(shared: &Shared, hold_time: Nanos) -> Result<Nanos> {
+    let replicated_revision =
+        || shared.leader.borrow().replicated_revision.unwrap_or(shared.move_state().replicated_revision);
+    let mut first_pause = None;
+    loop {
+        wait_until_unblocked(shared, MoveCommand::BACK).await?;
+        let (start, start_revision) = (shared.now(), replicated_revision());
+        let revision = shared.commit(&MoveOp::Return).await?.revision;
+        shared.wait_until(|| replicated_revision() >= revision || shared.is_past(start.plus(hold_time))).await;
+        let backlog @ 1.. = revision.saturating_sub(replicated_revision()) else { return Ok(start) };
+        abort(shared).await?;
+        let (first_start, first_backlog) = *first_pause.get_or_insert_with(|| {
+            let millis = hold_time.as_millis();
+            shared
+                .mailbox
+                .add_note(format!("etcd lags: until it has caught up, writes are held for {millis} ms at a time"));
+            (start, backlog)
+        });
+        let (elapsed, progress) = (start.since(first_start), first_backlog.saturating_sub(backlog));
+        if elapsed > THROTTLE_TRIAL && first_backlog * elapsed.as_millis() > progress * THROTTLE_TIME_MAX.as_millis() {
+            return Err(Error::Backlog(backlog));
+        }
+        // Let the held writes pass, and few others.
+        shared.timeout(ms(100), shared.wait_until(|| shared.applied().revision > revision)).await;
+        let revision_max = revision + replicated_revision().saturating_sub(start_revision) / 8;
+        shared.timeout(ms(10), shared.wait_until(|| shared.applied().revision > revision_max)).await;
     }
-    shared.sleep(ms(15)).await;
-    Ok(())
 }
 
 /// Aborts the switch or rollback in progress. If the abort fails, gives up this mover's ownership of the move, because the next
@@ -83,8 +82,17 @@ async fn abort(shared: &Shared) -> Result<()> {
 }
 
 /// Runs the steps that pause writes. Aborts them if they fail or take longer than `pause_max`.
-async fn with_writes_paused(shared: &Shared, pause_max: Nanos, steps: impl Future<Output = Result<()>>) -> Result<()> {
-    let Err(error) = shared.timeout(pause_max, steps).await.unwrap_or(Err(Error::PauseExceeded(pause_max))) else {
+async fn with_writes_paused(
+    shared: &Shared,
+    start: Nanos,
+    pause_max: Nanos,
+    steps: impl Future<Output = Result<()>>,
+) -> Result<()> {
+    let Err(error) = shared
+        .timeout(start.plus(pause_max).since(shared.now()), steps)
+        .await
+        .unwrap_or(Err(Error::PauseExceeded(pause_max)))
+    else {
         return Ok(());
     };
     abort(shared).await?;
@@ -97,8 +105,12 @@ pub async fn switch(shared: &Shared, command: MoveCommand) -> Result<Nanos> {
     let is_real_switch = command != MoveCommand::Rehearse;
     let pause_max = if let MoveCommand::Switch { pause_max, .. } = command { pause_max } else { PREPARATION_TIMEOUT };
     timed_step(shared, "checking etcd", async {
+        // Count last, because the wait for the other conditions can be long.
+        wait_until_unblocked(shared, MoveCommand::Rehearse).await?;
         let guard = shared.copy_lock.lock(shared).await;
-        shared.count_clients().await;
+        let ignores_clients = matches!(command, MoveCommand::Switch { ignore_clients: true, .. });
+        shared.count_clients(if ignores_clients { 1 } else { CLIENT_SAMPLES_MAX }).await;
+        monitor::check_seal(shared).await?;
         drop(guard);
         wait_until_unblocked(shared, command).await
     })
@@ -144,7 +156,7 @@ async fn take_over(shared: &Shared, member: usize, is_real_switch: bool, pause_m
     })
     .await?;
     let start = shared.now();
-    with_writes_paused(shared, pause_max, async {
+    with_writes_paused(shared, start, pause_max, async {
         let first_op = if is_real_switch { MoveOp::Fence } else { MoveOp::GetState };
         timed_step(shared, "holding writes", shared.commit(&first_op)).await?;
         let fence_number = shared.move_state().fences;
@@ -187,10 +199,11 @@ async fn take_over(shared: &Shared, member: usize, is_real_switch: bool, pause_m
 
 /// Makes etcd the primary again. Returns the duration of the write pause.
 pub async fn switch_back(shared: &Shared, pause_max: Nanos) -> Result<Nanos> {
-    timed_step(shared, "waiting for etcd to catch up", wait_until_unblocked(shared, MoveCommand::BACK)).await?;
-    let (member, start) = (shared.best_member()?, shared.now());
-    with_writes_paused(shared, pause_max, async {
-        timed_step(shared, "holding writes", shared.commit(&MoveOp::Return)).await?;
+    timed_step(shared, "checking etcd", wait_until_unblocked(shared, MoveCommand::BACK)).await?;
+    let catch_up = hold_until_caught_up(shared, Nanos(pause_max.0 / 9 * 5));
+    let start = timed_step(shared, "waiting for etcd to catch up", catch_up).await?;
+    with_writes_paused(shared, start, pause_max, async {
+        let member = shared.best_member()?;
         let revision = timed_step(shared, "sending the last changes and leases", async {
             let sync_request = shared.leader.borrow().lease_sync_requests + 1;
             shared.leader.borrow_mut().lease_sync_requests = sync_request;
@@ -208,7 +221,10 @@ pub async fn switch_back(shared: &Shared, pause_max: Nanos) -> Result<Nanos> {
         .await
     })
     .await?;
-    let result = timed_step(shared, "opening etcd to clients", fence::disable_auth(shared, member)).await;
+    let result = timed_step(shared, "opening etcd to clients", async {
+        fence::disable_auth(shared, shared.best_member()?).await
+    })
+    .await;
     result.map_err(|error| Error::NotReopened(error.into()))?;
     Ok(shared.now().since(start))
 }

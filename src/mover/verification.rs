@@ -3,23 +3,24 @@
 //! An etcd cluster that was restored from a backup can have the same cluster id and revisions as before, but different contents.
 //! A restore closes all connections, so a verification is valid only while the connections that existed at its start stay open.
 
+use futures_lite::future::try_zip;
 use quorate_base::Nanos;
 use quorate_etcd::ViewHasher;
-use quorate_realms::kv::move_state::MoveOp;
-use quorate_wire::etcd::{HashKvRequest, rpc};
+use quorate_realms::kv::move_state::{MoveOp, Verification};
+use quorate_wire::etcd::{HashKvRequest, HashKvResponse, rpc};
 
 use crate::error::{Error, Result};
 use crate::links::LinkId;
 use crate::ms;
-use crate::shared::{Shared, join_all};
+use crate::shared::Shared;
 use crate::source::probe_request;
 
-/// The interval between two verifications.
+/// The shortest interval between two periodic verifications.
 const INTERVAL_MS: u64 = 300_000;
-/// The age at which a verification expires.
-pub const AGE_MAX_MS: u64 = 600_000;
+/// A hash stalls an etcd member, so the interval is at least this multiple of its duration.
+const INTERVAL_PER_STALL: u64 = 1000;
 /// The timeout of a `HashKV` call. It is long because etcd reads its whole database to compute a hash.
-const HASH_TIMEOUT: Nanos = ms(120_000);
+const HASH_TIMEOUT: Nanos = ms(300_000);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberHash {
@@ -31,26 +32,59 @@ pub struct MemberHash {
 /// Identifies a period of uninterrupted connection to one etcd member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Connection {
-    /// A counter that changes whenever the watch or reverse replication restarts.
+    /// A counter that changes whenever the watch fails.
     restart_count: u64,
     pub link: LinkId,
 }
 
-/// The current connection to `member`. Returns `None` if the member is not connected, or if neither the watch nor reverse
-/// replication is running.
-fn current_connection(shared: &Shared, member: usize) -> Option<Connection> {
-    let leader = shared.leader.borrow();
-    let link = shared.links.borrow().shared_id(member)?;
-    (leader.watch_member.is_some() || leader.replicated_revision.is_some())
-        .then_some(Connection { restart_count: leader.restart_count, link })
+/// A successful verification.
+pub struct Verified {
+    pub result: Verification,
+    /// The time that etcd needed for its hash.
+    stall: Nanos,
+    /// The connections that were open when it began.
+    connections: Vec<Connection>,
 }
 
-/// Returns the current connection to `member`, if a verification has succeeded since that connection was opened.
+fn current_connection(shared: &Shared, member: usize) -> Option<Connection> {
+    Some(Connection {
+        restart_count: shared.leader.borrow().restart_count,
+        link: shared.links.borrow().shared_id(member)?,
+    })
+}
+
+/// The interval between two periodic verifications. A verification expires after two intervals.
+pub fn interval_ms(shared: &Shared) -> u64 {
+    let stall_ms = shared.leader.borrow().verified.as_ref().map_or(0, |verified| verified.stall.as_millis());
+    INTERVAL_MS.max(stall_ms * INTERVAL_PER_STALL)
+}
+
+fn is_replicating(shared: &Shared) -> bool {
+    let leader = shared.leader.borrow();
+    leader.watch_member.is_some() || leader.replicated_revision.is_some()
+}
+
+/// Whether a verification has succeeded since the connection to `member` was opened.
+pub fn is_connection_verified(shared: &Shared, member: usize) -> bool {
+    let (connection, leader) = (current_connection(shared, member), shared.leader.borrow());
+    connection
+        .zip(leader.verified.as_ref())
+        .is_some_and(|(connection, verified)| verified.connections.contains(&connection))
+}
+
+/// Returns the current connection to `member`, if it is verified and replication is running.
 pub fn verified_connection(shared: &Shared, member: usize) -> Option<Connection> {
-    let has_passed =
-        shared.move_state().verification.as_ref().is_some_and(|verification| verification.failure.is_none());
-    current_connection(shared, member)
-        .filter(|connection| has_passed && shared.leader.borrow().verified_connections.contains(connection))
+    let is_valid =
+        is_replicating(shared) && shared.move_state().failure().is_none() && is_connection_verified(shared, member);
+    current_connection(shared, member).filter(|_| is_valid)
+}
+
+/// The result to show to the operator. Each change of the primary clears the replicated one.
+pub fn last_result(shared: &Shared) -> Option<Verification> {
+    let is_valid = shared.best_member().is_ok_and(|member| is_connection_verified(shared, member));
+    let own_result =
+        shared.leader.borrow().verified.as_ref().filter(|_| is_valid).map(|verified| verified.result.clone());
+    shared.move_state().verification.clone().or(own_result)
 }
 
 /// Whether the etcd member that a switch or rollback would use lacks a valid verification.
@@ -61,7 +95,10 @@ pub fn is_missing(shared: &Shared) -> bool {
 /// Fetches a member's hash at `revision`, or at the member's current revision if `revision` is 0.
 pub async fn fetch_hash(shared: &Shared, member: usize, revision: u64) -> Result<MemberHash> {
     shared.source_revision(member).await?; // The linearizable read makes the member catch up.
-    let response = shared.call_within(member, rpc::HASH_KV, &HashKvRequest { revision }, HASH_TIMEOUT).await?;
+    // The member may fall silent while it hashes, which closes its shared connection.
+    let call = shared.open_stream(member, rpc::HASH_KV, &HashKvRequest { revision });
+    let response: HashKvResponse =
+        shared.next_message_within(&call, HASH_TIMEOUT).await?.ok_or(Error::SourceTimeout)?;
     Ok(MemberHash {
         value: response.hash,
         revision: if revision == 0 { response.header.unwrap_or_default().revision } else { revision },
@@ -69,21 +106,22 @@ pub async fn fetch_hash(shared: &Shared, member: usize, revision: u64) -> Result
     })
 }
 
-/// Runs a verification whenever no verification is valid, or the last verification is older than `INTERVAL_MS`.
+/// Runs a verification whenever no verification is valid, or the last verification is older than `interval_ms`.
 pub async fn run(shared: &Shared) {
     shared.run_periodically("verification", ms(50), || verify_if_due(shared)).await;
 }
 
 async fn verify_if_due(shared: &Shared) -> Result<()> {
-    let is_due = shared.move_state().verification.as_ref().is_none_or(|verification| {
+    let is_due = last_result(shared).is_none_or(|verification| {
         verification.failure.is_none()
-            && (is_missing(shared) || shared.wall_ms.get().abs_diff(verification.wall_ms) >= INTERVAL_MS)
+            && (is_missing(shared) || shared.wall_ms.get().abs_diff(verification.wall_ms) >= interval_ms(shared))
     });
-    if !is_due || !shared.best_member().is_ok_and(|member| current_connection(shared, member).is_some()) {
+    if !is_due || !is_replicating(shared) || shared.best_member().is_err() {
         return Ok(());
     }
     let start = shared.now();
     let result = verify(shared).await;
+    shared.leader.borrow_mut().is_verifying = false;
     // A hash is expensive for etcd, so a failed attempt is not repeated at once.
     shared.sleep(if result.is_err() { shared.now().since(start) } else { Nanos(0) }).await;
     result
@@ -118,33 +156,37 @@ async fn verify(shared: &Shared) -> Result<()> {
     // If `revision` is the compaction revision, ask for the current revision (0) instead. Otherwise etcd would return the hash
     // that it stored during that compaction.
     let requested_revision = if revision == compact_revision { 0 } else { revision };
-    let requests = members.iter().map(|member| fetch_hash(shared, *member, requested_revision));
-    let etcd_hashes = join_all(requests).await.into_iter().collect::<Result<Vec<MemberHash>>>()?;
-    if etcd_hashes.is_empty()
-        || etcd_hashes.iter().any(|hash| (hash.revision, hash.compact_revision) != (revision, compact_revision))
-    {
-        return Err(Error::CompactionsDiffer);
-    }
-    let mut hasher = ViewHasher::new(&view, revision, HASH_BYTES_MAX);
-    let local_hash = loop {
-        match (hasher.step(&view), view.error()) {
-            (_, Some(error)) => return Err(Error::Unreadable(error.to_string())),
-            (Some(hash), _) => break hash,
-            (None, _) => shared.yield_now().await,
+    // A member applies no writes while it hashes. So ask only one, and spare the member to which the movers send their requests.
+    let others = Vec::from_iter(members.into_iter().filter(|other| *other != member));
+    let member = others.get((shared.services.random)() as usize % others.len().max(1)).copied().unwrap_or(member);
+    let etcd_task = async {
+        let start = shared.now();
+        let hash = fetch_hash(shared, member, requested_revision).await?;
+        let is_comparable = (hash.revision, hash.compact_revision) == (revision, compact_revision);
+        if is_comparable { Ok((hash.value, shared.now().since(start))) } else { Err(Error::CompactionsDiffer) }
+    };
+    let local_task = async move {
+        let mut hasher = ViewHasher::new(&view, revision, HASH_BYTES_MAX);
+        loop {
+            match (hasher.step(&view), view.error()) {
+                (_, Some(error)) => return Err(Error::Unreadable(error.to_string())),
+                (Some(hash), _) => return Ok(hash),
+                (None, _) => shared.yield_now().await,
+            }
         }
     };
-    let failure = members.iter().zip(&etcd_hashes).find(|(_, hash)| hash.value != local_hash).map(|(member, hash)| {
-        let url = shared.config.servers[*member].url();
-        format!("at revision {revision}, {url} has the hash {} and this cluster has {local_hash}", hash.value)
-    });
-    if let Some(error) = &failure {
-        tracing::error!("move: verification has failed: {error}");
+    shared.leader.borrow_mut().is_verifying = true;
+    let ((etcd_hash, stall), local_hash) = try_zip(etcd_task, local_task).await?;
+    if etcd_hash != local_hash {
+        let url = shared.config.servers[member].url();
+        let reason =
+            format!("at revision {revision}, {url} has the hash {etcd_hash} and this cluster has {local_hash}");
+        return shared.report_surprise(reason).await;
     }
-    // Record a mismatch even if the watch has restarted, because a divergent copy can make the watch fail repeatedly.
-    if shared.leader.borrow().restart_count == restart_count || failure.is_some() && shared.move_state().is_following()
-    {
-        shared.commit(&MoveOp::Verified { revision, failure }).await?;
-        shared.leader.borrow_mut().verified_connections = connections;
+    if shared.leader.borrow().restart_count == restart_count {
+        shared.commit(&MoveOp::Verified { revision, failure: None }).await?;
+        let result = Verification { revision, wall_ms: shared.wall_ms.get(), failure: None };
+        shared.leader.borrow_mut().verified = Some(Verified { result, stall, connections });
     }
     Ok(())
 }

@@ -110,12 +110,14 @@ pub enum Status {
         "the request, or the end of its lease, would touch more keys than --max-atomic-records allows; split it, or compact"
     )]
     TooManyRecords = 54,
+    #[error("this cluster's copy differs from etcd, so it serves nothing; see `quorate move status`")]
+    Diverged = 55,
 }
 
 impl Status {
     pub fn from_code(code: u16) -> Option<Status> {
         use Status::*;
-        const ALL: [Status; 45] = [
+        const ALL: [Status; 46] = [
             Ok,
             Malformed,
             SessionExpired,
@@ -161,6 +163,7 @@ impl Status {
             Lost,
             TooManyCopies,
             TooManyRecords,
+            Diverged,
         ];
         ALL.into_iter().find(|status| *status as u16 == code)
     }

@@ -6,6 +6,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -14,10 +15,12 @@ use quorate_base::keys::{ConfigError, config_error};
 use quorate_base::{Nanos, host_of};
 use quorate_doors::exchange::MoverChannels;
 use quorate_mover::{Endpoint, IoRequest, LinkId, Mailbox, Mover, Services, Spool};
+use quorate_storage::volume::VolumeStats;
 use quorate_tls::{self as tls, Socket, TlsError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConfig;
 
+use crate::blocking_disk::TEMP_FILE_BYTES;
 use crate::config::MoveConfig;
 use crate::{LoopWaker, clock, random, threads};
 
@@ -71,9 +74,17 @@ impl PreparedMover {
     }
 
     /// Starts the mover thread, which runs until the process exits.
-    pub fn start(self, data_dir: PathBuf, edge_wakers: Vec<Arc<LoopWaker>>) -> io::Result<()> {
+    pub fn start(
+        self,
+        data_dir: PathBuf,
+        volume: Arc<VolumeStats>,
+        edge_wakers: Vec<Arc<LoopWaker>>,
+    ) -> io::Result<()> {
         let run = move || {
-            let create_spool = Box::new(move || Ok(Box::new(TempFile::new(&data_dir)?) as Box<dyn Spool>));
+            let create_spool = Box::new(move || {
+                Ok(Box::new(LimitedFile { file: TempFile::new(&data_dir)?, volume: volume.clone(), reserved_bytes: 0 })
+                    as Box<dyn Spool>)
+            });
             let services = Services { user: self.user.clone(), random, create_spool };
             let mover = Mover::new(self.config.source.clone(), services, self.channels.clone(), self.mailbox.clone());
             Driver { mover, resources: self, edge_wakers, links: BTreeMap::new(), dial_results: mpsc::channel() }.run();
@@ -108,8 +119,44 @@ impl Spool for TempFile {
     }
 }
 
-#[derive(Default)]
+/// A temporary file that counts towards `--disk`.
+struct LimitedFile {
+    file: TempFile,
+    volume: Arc<VolumeStats>,
+    reserved_bytes: u64,
+}
+
+impl quorate_bolt::Source for LimitedFile {
+    fn length(&self) -> u64 {
+        self.file.length()
+    }
+
+    fn read(&mut self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        self.file.read(offset, buf)
+    }
+}
+
+impl Spool for LimitedFile {
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let len = bytes.len() as u64;
+        if len > 0 && !self.volume.try_reserve(len) {
+            return Err(io::Error::other("it does not fit; raise --disk, or defragment etcd"));
+        }
+        self.reserved_bytes += len;
+        TEMP_FILE_BYTES.fetch_add(len, Ordering::Relaxed);
+        self.file.append(bytes)
+    }
+}
+
+impl Drop for LimitedFile {
+    fn drop(&mut self) {
+        self.volume.spill_bytes.fetch_sub(self.reserved_bytes, Ordering::Relaxed);
+        TEMP_FILE_BYTES.fetch_sub(self.reserved_bytes, Ordering::Relaxed);
+    }
+}
+
 /// A connection to a server of the source cluster.
+#[derive(Default)]
 struct Link {
     /// The socket, or `None` while connecting.
     socket: Option<Socket>,

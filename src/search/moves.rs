@@ -2,7 +2,9 @@
 
 mod clients;
 mod movers;
+mod operator;
 mod oracle;
+mod requests;
 mod restore;
 
 use std::collections::BTreeMap;
@@ -12,7 +14,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use clients::Client;
 use movers::Movers;
 use oracle::Oracle;
-use quorate_base::{Nanos, Rng};
+use quorate_base::{ClusterId, Nanos, Rng};
 use quorate_mover::MoveCommand;
 use quorate_realms::kv::move_state::{MoveState, Phase};
 
@@ -23,6 +25,7 @@ use crate::on_new_thread;
 /// Indexes into `World::clusters`.
 const SOURCE: usize = 0;
 const TARGET: usize = 1;
+const TARGET_ID: u128 = 2;
 
 /// How long faults are injected. After that, the move must reach each goal within `TIMEOUT`.
 const FAULT_DURATION: Nanos = Nanos(30_000_000_000);
@@ -41,6 +44,9 @@ pub struct Args {
     /// Print commands, faults and phases.
     #[arg(long)]
     trace: bool,
+    /// Simulate an operator who makes mistakes, instead of crashes and network faults.
+    #[arg(long)]
+    mistakes: bool,
 }
 
 /// The number of times that each kind of event has occurred, by its label in the final report.
@@ -49,10 +55,14 @@ type Stats = BTreeMap<String, u64>;
 pub fn run(args: &Args) -> Result<()> {
     let mut stats = Stats::new();
     for seed in args.seed..args.seed + args.seeds {
-        let result = on_new_thread(|| World::new(seed, args.trace, &mut stats)?.run());
+        let result = on_new_thread(|| {
+            let world = World::new(seed, args.trace, &mut stats)?;
+            if args.mistakes { operator::run(world) } else { world.run() }
+        });
         result.map_err(|error| anyhow!("{error:#}\n  to repeat the run, pass --seed {seed} --trace"))?;
     }
     stats.iter().for_each(|(label, count)| println!("{count:>9} {label}"));
+    ensure!(args.seeds < 10 || stats.keys().any(|label| label.ends_with("Leading")), "no world has switched");
     println!("no violation in {} worlds", args.seeds);
     Ok(())
 }
@@ -90,13 +100,16 @@ struct World<'a> {
     stats: &'a mut Stats,
 }
 
+fn new_cluster(id: u128, seed: u64, has_movers: bool) -> Result<SimCluster> {
+    let settings =
+        Settings { doors_toml: "etcd = \"127.0.0.1:2379\"".into(), files: Vec::new(), peer_secret: "s".repeat(32) };
+    SimCluster::new(ClusterId(id), settings, seed, has_movers)
+}
+
 impl<'a> World<'a> {
     fn new(seed: u64, is_tracing: bool, stats: &'a mut Stats) -> Result<World<'a>> {
         let mut rng = Rng::new(seed);
-        let settings =
-            Settings { doors_toml: "etcd = \"127.0.0.1:2379\"".into(), files: Vec::new(), peer_secret: "s".repeat(32) };
-        let source = SimCluster::new(settings.clone(), rng.next_u64(), false)?;
-        let clusters = [source, SimCluster::new(settings, rng.next_u64(), true)?];
+        let clusters = [new_cluster(1, rng.next_u64(), false)?, new_cluster(TARGET_ID, rng.next_u64(), true)?];
         let (movers, clients) = (Movers::new(&clusters[TARGET]), clients::create_all(&mut rng));
         let (now, oracle, fault, next_fault_at) = Default::default();
         let phase = Phase::None;
@@ -168,6 +181,10 @@ impl<'a> World<'a> {
             self.run_until(&format!("the phase {phase:?}"), |world| world.phase == phase, World::next_command)?;
         }
         self.clients.iter_mut().for_each(Client::stop);
+        // A reconnect makes the mover verify the data again.
+        self.movers.is_disconnected = true;
+        self.step()?;
+        self.movers.is_disconnected = false;
         let is_finished = |world: &World<'_>| {
             let [source, target] = world.clusters.each_ref().map(|cluster| cluster.newest_state().kv());
             (source.counts().1, target.counts().1, source.revision()) == (0, 0, target.revision())
@@ -175,7 +192,7 @@ impl<'a> World<'a> {
                 && !source.is_auth_enabled()
         };
         let goal = "the expiry of all leases and the removal of the source's write lock";
-        self.run_until(goal, is_finished, |_| MoveCommand::Check)?;
+        self.run_until(goal, is_finished, |_| MoveCommand::Start { restart: false })?;
         let comparison = self.clusters[TARGET].newest_state().kv().comparison();
         if let Some(difference) = comparison.differences.first() {
             bail!("a sampled read differs: {difference}");

@@ -93,7 +93,7 @@ fn search_simulated(args: &Args, coverage: &mut Coverage) -> Result<()> {
 /// Runs the search on one simulated cluster and returns its final state digest. Members are restarted only if the seed is even,
 /// because an election restarts the TTLs of all leases and sessions, so their expiry would never be checked.
 fn simulate(seed: u64, rounds: u64, protocols: &[Protocol], coverage: &mut Coverage) -> Result<u128> {
-    let mut cluster = SimCluster::new(fixture::settings(), seed, false)?;
+    let mut cluster = SimCluster::new(quorate_sim::machine::CLUSTER, fixture::settings(), seed, false)?;
     let mut search = Search::new(&mut cluster, coverage, seed, protocols)?;
     for round in 0..rounds {
         if seed.is_multiple_of(2) && round % 4 == 1 {

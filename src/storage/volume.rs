@@ -87,7 +87,7 @@ pub struct VolumeStats {
     pub lacks_page_space: Counter,
     /// The size in bytes of the largest state that fits within `disk_limit`.
     pub state_limit: Counter,
-    /// The size of the spill files, which share `page_limit` with the page files.
+    /// The size of the temporary files, which share `page_limit` with the page files.
     pub spill_bytes: AtomicU64,
     /// The number of other members.
     pub peer_count: Counter,
@@ -181,6 +181,13 @@ impl VolumeStats {
         limit == 0
             || bytes + self.spill_bytes.load(Ordering::Relaxed) + self.pacer.created_bytes.load(Ordering::Relaxed)
                 <= limit
+    }
+
+    /// Adds `bytes` to `spill_bytes`, unless that would exceed `--disk`.
+    pub fn try_reserve(&self, bytes: u64) -> bool {
+        let fits = self.fits_pages(self.page_bytes.read() + bytes);
+        self.spill_bytes.fetch_add(if fits { bytes } else { 0 }, Ordering::Relaxed);
+        fits
     }
 
     /// Whether the directory has used more than half of its limit. Pages and spill files count before the next measurement.

@@ -36,7 +36,7 @@ struct PauseLimit {
 
 #[derive(clap::Subcommand)]
 enum Step {
-    /// Examine etcd and this cluster. Changes nothing.
+    /// Examine etcd and this cluster, and measure etcd for a second. Changes nothing.
     Check,
     /// Copy etcd's data, then replicate its changes.
     Start {
@@ -53,10 +53,10 @@ enum Step {
     Rehearse,
     /// Fence etcd and make this cluster the primary. Changes are then replicated back to etcd.
     Switch {
-        /// Switch even if other clients still have watches on etcd.
+        /// Switch even if other clients still have watches or keep-alive streams on etcd.
         #[arg(long)]
         ignore_clients: bool,
-        /// Confirm that only this cluster can reach etcd's client port. Needed if etcd has authentication on.
+        /// Confirm that only this cluster can reach etcd's client port. Needed if etcd has users.
         #[arg(long)]
         port_closed: bool,
         #[command(flatten)]

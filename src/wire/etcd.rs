@@ -320,6 +320,7 @@ pub mod rpc {
     pub const AUTH_STATUS: Rpc<EmptyRequest, AuthStatusResponse> = method("/etcdserverpb.Auth/AuthStatus");
     pub const USER_ADD: Rpc<AuthUserAddRequest, EmptyResponse> = method("/etcdserverpb.Auth/UserAdd");
     pub const USER_GET: Rpc<AuthNameRequest, AuthRoleListResponse> = method("/etcdserverpb.Auth/UserGet");
+    pub const USER_LIST: Rpc<EmptyRequest, AuthUserListResponse> = method("/etcdserverpb.Auth/UserList");
     pub const USER_DELETE: Rpc<AuthNameRequest, EmptyResponse> = method("/etcdserverpb.Auth/UserDelete");
     pub const USER_GRANT_ROLE: Rpc<AuthUserGrantRoleRequest, EmptyResponse> =
         method("/etcdserverpb.Auth/UserGrantRole");

@@ -17,6 +17,8 @@ use crate::NodeState;
 pub struct AppliedState {
     pub move_state: MoveState,
     pub comparison: Comparison,
+    /// The id under which etcd's clients know this cluster.
+    pub cluster_id: u64,
     pub revision: u64,
     /// The revision up to which the history has been compacted.
     pub compacted: u64,
@@ -128,6 +130,7 @@ impl MoverChannels {
             state.comparison = kv.comparison();
             state.leader_epoch = leader_epoch;
         }
+        state.cluster_id = (cluster_view.cluster.0 as u64).max(1);
         state.revision = kv.revision();
         state.compacted = kv.compact_revision();
         state.bytes = kv.quota_usage().0;

@@ -187,6 +187,16 @@ impl MoveState {
         matches!(self.phase, Phase::Following | Phase::Fencing)
     }
 
+    /// How the two clusters differ, if a verification has failed.
+    pub fn failure(&self) -> Option<&str> {
+        self.verification.as_ref()?.failure.as_deref()
+    }
+
+    /// Whether the realm is a copy that is known to differ from the source. Such a copy serves no client.
+    pub fn is_diverged(&self) -> bool {
+        self.is_following() && self.failure().is_some()
+    }
+
     /// Whether this cluster executes writes and expires leases itself.
     pub fn is_primary(&self) -> bool {
         matches!(self.phase, Phase::None | Phase::Leading)

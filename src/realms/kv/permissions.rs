@@ -289,6 +289,9 @@ impl Kv {
         if self.move_state.phase == Phase::Loading && user != INTERNAL_USER {
             return Err(Status::Loading);
         }
+        if self.move_state.is_diverged() && user != INTERNAL_USER {
+            return Err(Status::Diverged);
+        }
         if !self.auth.is_enabled() || user == INTERNAL_USER {
             return Ok(());
         }

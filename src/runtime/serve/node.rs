@@ -200,7 +200,7 @@ impl<'a> Node<'a> {
             })?;
         }
         if let Some(mover) = self.mover.take() {
-            mover.start(self.config.data_dir.clone(), edge_wakers)?;
+            mover.start(self.config.data_dir.clone(), self.core.order.volume(), edge_wakers)?;
         }
         memory::start_prefault_thread()
     }

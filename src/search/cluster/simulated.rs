@@ -12,7 +12,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::ports::{Listener, Net, NetEvent};
-use quorate_base::{BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Rng, Role};
+use quorate_base::{
+    BootCount, ClusterId, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Rng, Role,
+};
 use quorate_doors::etcd::{self, Etcd, JobQueue};
 use quorate_doors::exchange::MoverChannels;
 use quorate_doors::{Args, Host, NodeSettings, NodeState, Servers, consul, consul_dns, native, zk};
@@ -25,7 +27,7 @@ use quorate_pipeline::peer::{AdminQuery, DirKey, Mailbox, Secrets};
 use quorate_realms::Machine;
 use quorate_sim::atlas::FaultAtlas;
 use quorate_sim::disk::{self, VirtualDisk};
-use quorate_sim::machine::{CLUSTER, VirtualPorts, with_event};
+use quorate_sim::machine::{VirtualPorts, with_event};
 use quorate_sim::net::{NetTask, OwnedNetEvent, VirtualNet, address, caller_id};
 
 use super::{Buffers, Cluster, Conn, INITIAL_NODES, Port, Settings};
@@ -116,7 +118,7 @@ fn listener_for(port: u16) -> Listener {
 
 impl SimCluster {
     /// Starts the nodes. If `has_movers` is true, the nodes are configured for a live move, and the caller must run their movers.
-    pub fn new(settings: Settings, seed: u64, has_movers: bool) -> Result<SimCluster> {
+    pub fn new(id: ClusterId, settings: Settings, seed: u64, has_movers: bool) -> Result<SimCluster> {
         let mut rng = Rng::new(seed);
         RANDOM.set(rng.fork());
         FILES.set(settings.files.clone());
@@ -128,7 +130,7 @@ impl SimCluster {
         let mut nodes = Vec::new();
         for member_id in member_ids {
             let mut disk = VirtualDisk::new(rng.fork(), FaultAtlas::none());
-            journal::format(&mut disk, CLUSTER, member_id, members.clone(), BootCount(1), &journal_params())?;
+            journal::format(&mut disk, id, member_id, members.clone(), BootCount(1), &journal_params())?;
             nodes.push(Node { disk, process: None, next_turn_at: Nanos::MAX });
         }
         let mut net = VirtualNet::new(rng);
@@ -149,7 +151,7 @@ impl SimCluster {
         let disk = &mut self.node(id.0).disk;
         disk.now = now;
         let opened_journal =
-            journal::open(disk, &journal_params(), ExpectedOwner { cluster: Some(CLUSTER), node: Some(id) }, random())?;
+            journal::open(disk, &journal_params(), ExpectedOwner { cluster: None, node: Some(id) }, random())?;
         let origin = Origin::new(id, 0, opened_journal.hard_state.boot);
         let tuning = Tuning { seed: random(), order: OrderLimits::from_params(&journal_params()), ..Tuning::default() };
         let (mut core, mut edges, _admin) = CoreStages::new(now, opened_journal, disk, &tuning, 1)?;
@@ -191,7 +193,9 @@ impl SimCluster {
         let passwords = Arc::new(JobQueue::new(4, 1));
         let mut doors = servers.new_door(origin);
         configs.etcd.has_v2 = true;
-        doors.etcd = Some(Etcd::new(0, Arc::new(configs.etcd), Arc::default(), passwords.clone()));
+        let door = doors.etcd.insert(Etcd::new(0, Arc::new(configs.etcd), Arc::default(), passwords.clone()));
+        let metrics = [door.metrics()];
+        passwords.set_metrics_callback(Box::new(move |writer, _| etcd::metrics::write(writer, &metrics)));
         let edge = Edge::new(origin, Default::default(), ConnectionLimits::default(), doors, edges.remove(0));
         Ok(Process {
             core,

@@ -83,6 +83,10 @@ impl Movers {
         self.nodes.values_mut().map(try_submit).fold(false, |any_accepted, is_accepted| any_accepted | is_accepted)
     }
 
+    pub fn report_of(&self, id: u8) -> Value {
+        self.nodes.get(&id).map(|node| node.mailbox.report()).unwrap_or_default()
+    }
+
     pub fn report(&self) -> Value {
         self.nodes.values().map(|node| node.mailbox.report()).filter(|report| !report["command"].is_null()).collect()
     }
@@ -125,7 +129,8 @@ impl Movers {
                 match request {
                     IoRequest::Dial { link, server, is_grpc } => {
                         let conn = source.connect(server as u8 + 1, Port::Etcd);
-                        node.links.insert(link, Link { conn, is_grpc, ..Link::default() });
+                        let inbound = self.is_disconnected.then_some((now, None)).into_iter().collect();
+                        node.links.insert(link, Link { conn, is_grpc, inbound, ..Link::default() });
                     }
                     IoRequest::Send { link, bytes } if !self.is_disconnected => {
                         node.links.entry(link).and_modify(|link| link.outbound.push_back((arrives_at, bytes)));
@@ -143,8 +148,14 @@ impl Node {
         let servers =
             (1..=INITIAL_NODES).map(|id| Endpoint { address: format!("old-{id}:2379"), is_tls: false }).collect();
         let create_spool = Box::new(|| Ok(Box::new(MemorySpool(Vec::new())) as Box<dyn Spool>));
-        let (services, mailbox) =
-            (Services { user: None, random: simulated::random, create_spool }, Arc::new(Mailbox::new(|| {})));
+        let (services, mailbox) = (
+            Services {
+                user: Some(("root".into(), super::requests::PASSWORD.into())),
+                random: simulated::random,
+                create_spool,
+            },
+            Arc::new(Mailbox::new(|| {})),
+        );
         let mover = Mover::new(Config { servers }, services, cluster.mover_channels(id)?, mailbox.clone());
         Some(Node { mover, mailbox, deadline: Nanos(0), links: BTreeMap::new() })
     }

@@ -2,17 +2,12 @@
 //! then accepts other writes until its revision exceeds the target's. A switch must not succeed until the target has loaded the
 //! source's data again.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, anyhow, ensure};
-use quorate_base::Nanos;
 use quorate_mover::MoveCommand;
 use quorate_realms::kv::move_state::Phase;
-use quorate_wire::client::{GrpcClient, GrpcEvent};
-use quorate_wire::etcd::rpc;
 
-use super::{Fault, SOURCE, SWITCH, TARGET, TIMEOUT, World, clients};
-use crate::cluster::{Cluster, INITIAL_NODES, Port};
+use super::{Fault, SOURCE, SWITCH, TARGET, TIMEOUT, World};
+use crate::cluster::INITIAL_NODES;
 
 /// The fault that keeps the mover from seeing the source while it is restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,50 +74,12 @@ impl World<'_> {
         Ok(())
     }
 
-    fn target_has_key(&self, key: &str) -> bool {
-        self.clusters[TARGET].newest_state().kv().read_view().record(key.as_bytes()).is_some()
-    }
-
-    fn step_without_clients(&mut self) -> Result<()> {
-        self.now = self.now.plus(Nanos::from_millis(1));
-        self.clusters.iter_mut().try_for_each(|cluster| cluster.wait(Duration::from_millis(1)))?;
-        self.movers.step(self.now, &mut self.clusters);
-        Ok(())
-    }
-
-    /// Runs the simulation without clients until `is_reached` returns true. Sends `command`, if given, every 50 ms. `goal` is
-    /// used in the error message.
-    fn wait_for(&mut self, goal: &str, command: Option<MoveCommand>, is_reached: impl Fn(&Self) -> bool) -> Result<()> {
-        let deadline = self.now.plus(TIMEOUT);
-        while !is_reached(self) {
-            ensure!(self.now <= deadline, "the restore has timed out waiting for {goal}: {:#}", self.movers.report());
-            if let Some(command) = command.filter(|_| self.now.as_millis().is_multiple_of(50)) {
-                self.send_command(command);
-            }
-            self.step_without_clients()?;
-        }
-        Ok(())
-    }
-
     /// Writes a key to the source, without retries. A retry could create a second version of a key that the target lacks, which
     /// would reveal the restore to the mover too easily.
     fn put_on_source(&mut self, key: &str) -> Result<()> {
         self.wait_for("a leader of the source cluster", None, |world| world.clusters[SOURCE].leader().is_some())?;
-        (0..200).try_for_each(|_| self.step_without_clients())?;
-        let (conn, mut grpc) = (self.clusters[SOURCE].connect(1, Port::Etcd), GrpcClient::default());
-        let mut out = grpc.connect();
-        let (path, request) = rpc::PUT.encode(&clients::put(key, b"value", 0));
-        grpc.call(&mut out, path, &request);
-        self.clusters[SOURCE].send(conn, &out);
-        for _ in 0..TIMEOUT.as_millis() {
-            self.step_without_clients()?;
-            let events = grpc.receive(&self.clusters[SOURCE].receive(conn).unwrap_or_default(), &mut out)?;
-            if events.iter().any(|event| matches!(event, GrpcEvent::Ended(_, 0, _))) {
-                self.clusters[SOURCE].close(conn);
-                return Ok(());
-            }
-        }
-        Err(anyhow!("the source cluster does not accept the key `{key}`"))
+        self.idle(200)?;
+        self.put(SOURCE, key, "")?.map_err(|error| anyhow!("the source cluster rejects the key `{key}`: {error}"))
     }
 }
 

@@ -34,14 +34,23 @@ pub fn summary(report: &Value) -> String {
 
 pub fn format_status(report: &Value) -> String {
     let mut lines = vec![summary(report)];
+    lines.extend(report["alarm"].as_str().map(|alarm| format!("ALARM     {alarm}")));
     if report["phase"] != "none" {
         let [revision, keys, leases] = ["revision", "keys", "leases"].map(|key| &report[key]);
         let size = megabytes(&report["bytes"]);
         lines.push(format!("here      revision {revision}, {keys} keys, {leases} leases, {size}"));
         lines.extend(json::items(&report["members"]).map(format_member));
+        let format_age = |(fact, ms): (&String, &Value)| {
+            format!("{} {:.1} s ago", fact.replace('_', " "), ms.as_f64().unwrap_or_default() / 1e3)
+        };
+        let ages = Vec::from_iter(report["ages_ms"].as_object().into_iter().flatten().map(format_age));
+        lines.push(format!("checked   {}", if ages.is_empty() { "nothing yet".into() } else { ages.join(", ") }));
     }
     match report["rollback"]["possible"].as_bool() {
-        Some(true) => lines.push("rollback  possible: `quorate move back`".into()),
+        Some(true) => lines.push(match report["rollback"]["blockers"][0].as_str() {
+            Some(blocker) => format!("rollback  blocked: {blocker}"),
+            None => "rollback  possible: `quorate move back`".into(),
+        }),
         Some(false) => lines.push(format!("rollback  not possible: {}", json::text(&report["rollback"]["reason"]))),
         None => {}
     }

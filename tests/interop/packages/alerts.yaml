@@ -43,6 +43,7 @@ tests:
       - { series: 'quorate_stage_seconds_sum{job="well",instance="slow",stage="disk"}', values: '0+60x120' }
       - { series: 'quorate_stage_seconds_count{job="well",instance="slow",stage="disk"}', values: '0+1000x120' }
       - { series: 'quorate_repaired_batches_total{job="well",instance="damaged"}', values: '0x60 1x60' }
+      - { series: 'quorate_move_alarm{job="well",instance="damaged"}', values: '0x60 1x60' }
       - { series: 'quorate_checkpoint_lost_ranges{job="well",instance="damaged"}', values: '0x60 1x60' }
       - { series: 'quorate_loop_connections{job="well",instance="crowded",loop="core"}', values: '950x120' }
       - { series: 'quorate_loop_connections_max{job="well",instance="crowded",loop="core"}', values: '1000x120' }
@@ -127,6 +128,13 @@ tests:
             exp_annotations:
               summary: "damaged has lost keys of which no member has a copy"
               runbook: docs/alarms.md#quoratekeyslost
+      - eval_time: 30m
+        alertname: QuorateMoveAlarm
+        exp_alerts:
+          - exp_labels: { job: well, instance: damaged, severity: critical }
+            exp_annotations:
+              summary: "damaged reports a problem with the move from etcd"
+              runbook: docs/alarms.md#quoratemovealarm
       - eval_time: 30m
         alertname: QuorateConnectionsNearlyFull
         exp_alerts:

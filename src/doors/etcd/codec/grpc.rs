@@ -155,7 +155,7 @@ impl From<Status> for Rejection {
             Status::Lost => rpc_error(code::DATA_LOSS, status.to_string()),
             Status::Downgrading => DOWNGRADING,
             Status::Moved => NO_LEADER,
-            Status::Loading => rpc_error(code::UNAVAILABLE, status.to_string()),
+            Status::Loading | Status::Diverged => rpc_error(code::UNAVAILABLE, status.to_string()),
             Status::UsersFrozen => rpc_error(code::FAILED_PRECONDITION, status.to_string()),
             other => rpc_error(code::INTERNAL, other.to_string()),
         }

@@ -94,8 +94,9 @@ function healthLine(report) {
     el("b", {}, el("span", { "aria-hidden": "true" }, `${sign} `), `${word}.`), ` ${message}`);
 }
 
-function problems({ errors }) {
+function problems({ alarm, errors }) {
   return el("ul", { class: "findings", "aria-label": "Problems" },
+    alarm && el("li", { class: "warning" }, el("b", {}, "Alarm"), `: ${alarm}.`),
     errors.split("\n").filter(Boolean).map((line) => el("li", { class: "warning" }, el("b", {}, "Problem"), " with ", line)));
 }
 

@@ -7,7 +7,9 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -191,4 +193,34 @@ func EnableAuth(ctx context.Context, client *clientv3.Client, password string) e
 	}
 	_, err := client.AuthEnable(ctx)
 	return err
+}
+
+// Backup saves a snapshot of a cluster without authentication.
+func (e *Etcd) Backup(file string) error {
+	return etcdTool("etcdctl", "--endpoints", e.URLs()[0], "snapshot", "save", file)
+}
+
+// Restore replaces the data of all members. A token other than the empty one gives the cluster a new id.
+func (e *Etcd) Restore(file, token string) error {
+	for _, member := range e.Members {
+		member.Kill()
+	}
+	for _, member := range e.Members {
+		value := func(flag string) string { return member.Command[slices.Index(member.Command, flag)+1] }
+		words := []string{"snapshot", "restore", file, "--initial-cluster-token", cmp.Or(token, value("--initial-cluster-token"))}
+		for _, flag := range []string{"--name", "--data-dir", "--initial-cluster", "--initial-advertise-peer-urls"} {
+			words = append(words, flag, value(flag))
+		}
+		if err := errors.Join(os.RemoveAll(value("--data-dir")), etcdTool("etcdutl", words...)); err != nil {
+			return err
+		}
+	}
+	return e.Revive()
+}
+
+func etcdTool(name string, words ...string) error {
+	if printed, err := exec.Command(filepath.Join(filepath.Dir(etcdProgram()), name), words...).CombinedOutput(); err != nil {
+		return fmt.Errorf("%s: %w: %s", name, err, printed)
+	}
+	return nil
 }

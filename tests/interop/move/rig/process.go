@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"runtime"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -229,4 +230,17 @@ func Within(patience time.Duration) context.Context {
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	context.AfterFunc(ctx, cancel)
 	return ctx
+}
+
+// CPUSeconds returns the processor time that running processes have used so far.
+func CPUSeconds(processes []*Process) (seconds float64) {
+	for _, process := range processes {
+		stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", process.handle.Pid))
+		if fields := strings.Fields(string(stat)); len(fields) > 14 {
+			var user, system float64
+			fmt.Sscan(fields[13]+" "+fields[14], &user, &system)
+			seconds += (user + system) / 100
+		}
+	}
+	return seconds
 }

@@ -161,6 +161,8 @@ func (q *Quorate) moveWords(words ...string) []string {
 
 // Status is the output of `quorate move status --json`.
 type Status struct {
+	Alarm        string
+	Lag          struct{ Ms, Revisions int64 }
 	Compacted    int64
 	Phase        string
 	Revision     int64

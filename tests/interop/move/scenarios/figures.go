@@ -54,6 +54,13 @@ func (t *trip) throughput(what string, rate float64) float64 {
 	value := rig.Noise(0, valueSize)
 	var all sync.WaitGroup
 	var tickets, done, failed atomic.Int64
+	cpu := func() (etcd, quorate float64) {
+		if t.quorate != nil {
+			quorate = rig.CPUSeconds(t.quorate.Nodes)
+		}
+		return rig.CPUSeconds(t.etcd.Members), quorate
+	}
+	etcdBefore, quorateBefore := cpu()
 	began := time.Now()
 	from, until := began.Add(warmup), began.Add(warmup+*window)
 	ctx := rig.Within(warmup + *window + 10*time.Second)
@@ -74,8 +81,12 @@ func (t *trip) throughput(what string, rate float64) float64 {
 	}
 	all.Wait()
 	reached := float64(done.Load()) / window.Seconds()
-	t.say("etcd %s: %.0f writes/s, %d errors", what, reached, failed.Load())
-	t.note("loads", map[string]any{"what": what, "writes_per_s": reached, "errors": failed.Load()})
+	etcdAfter, quorateAfter := cpu()
+	entry := map[string]any{"what": what, "writes_per_s": reached, "errors": failed.Load(),
+		"etcd_cores":    (etcdAfter - etcdBefore) / time.Since(began).Seconds(),
+		"quorate_cores": (quorateAfter - quorateBefore) / time.Since(began).Seconds()}
+	t.say("etcd: %v", entry)
+	t.note("loads", entry)
 	return reached
 }
 
@@ -192,4 +203,18 @@ func loading(t *trip) {
 	t.figures["keys"], t.figures["disk"], t.figures["elections"] = *keyCount, disk, term()-before
 	t.figures["following_s"], t.figures["proven_s"] = loaded.Seconds(), proven.Seconds()
 	check(rig.EqualHashes(t.etcd.Access, t.quorate.Access, t.awaitCopy()))
+}
+
+// followingCost measures etcd's highest rate with and without quorate, in turns.
+func followingCost(t *trip) {
+	t.startEtcd(nil)
+	t.startQuorate(rig.Settings{"move-servers": t.etcd.URLs()})
+	for range *roundCount {
+		t.quorate.Kill()
+		t.throughput("alone", 0)
+		check(t.quorate.Found())
+		t.start()
+		t.throughput("followed", 0)
+		t.awaitCopy()
+	}
 }

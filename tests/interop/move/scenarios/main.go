@@ -22,6 +22,8 @@ var (
 	maxPause   = flag.Duration("max-pause", time.Second, "rounds: the longest time without writes that passes")
 	faultNames = flag.String("faults", "", "kills: only these faults, separated by commas: "+strings.Join(namesOfFaults(), ", "))
 	keyCount   = flag.Int("keys", 1_000_000, "figures-loading: the number of keys of 1 KB")
+	stateMB    = flag.Int("state-mb", 2000, "busy: the size of the state")
+	memory     = flag.String("memory", "4G", "busy: the memory budget of each node")
 	window     = flag.Duration("window", 15*time.Second, "figures-speed: the length of each measurement")
 	kubeBin    = flag.String("kube-bin", "", "kubernetes: the folder of kube-apiserver, kube-controller-manager and kubectl")
 	parentDir  = flag.String("dir", "", "the folder for the servers' data (default: that for temporary files)")
@@ -55,9 +57,18 @@ func scenarios() []scenario {
 		{name: "compare", limit: usual, run: compare},
 		{name: "detach", limit: usual, run: detach},
 		{name: "import", limit: usual, run: importRunning},
+		{name: "mistakes-restore-following", limit: usual, run: restoreWhileFollowing},
+		{name: "mistakes-user", limit: usual, run: forgottenUser},
+		{name: "mistakes-seal", limit: usual, run: removedSeal},
+		{name: "mistakes-restore-leading", limit: usual, run: restoreWhileLeading},
+		{name: "mistakes-port", limit: usual, run: openPort},
+		{name: "mistakes-lock", limit: usual, run: forgottenLockHolder},
+		{name: "mistakes-servers", limit: usual, run: wrongServers},
 		{name: "metrics", limit: usual, run: metrics},
 		{name: "figures-speed", limit: usual + 5**window, run: speed, onRequest: true},
 		{name: "figures-loading", limit: 3 * usual, run: loading, onRequest: true},
+		{name: "following-cost", limit: 2 * usual, run: followingCost, onRequest: true},
+		{name: "busy", limit: 4 * usual, run: busy, onRequest: true},
 		{name: "kubernetes", limit: 2 * usual, run: kubernetes, onRequest: true},
 		{name: "etcd-alone", limit: usual, run: etcdAlone, onRequest: true},
 	}
@@ -70,7 +81,7 @@ func usage() {
 	}
 	fmt.Fprintf(os.Stderr, "usage: tests/interop/move/run QUORATE [FLAG...] [SCENARIO...]\n\n")
 	fmt.Fprintln(os.Stderr, "scenarios:", strings.Join(names, " "))
-	fmt.Fprint(os.Stderr, "`kills` and `figures` stand for all whose names begin so. See README.md.\n\n")
+	fmt.Fprint(os.Stderr, "`kills`, `mistakes` and `figures` stand for all whose names begin so. See README.md.\n\n")
 	flag.PrintDefaults()
 	os.Exit(2)
 }

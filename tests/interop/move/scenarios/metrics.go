@@ -20,7 +20,7 @@ import (
 var leftOut = regexp.MustCompile(`^(` + strings.Join([]string{
 	`go_`, `promhttp_`, `etcd_server_go_version`, // Go's runtime
 	`etcd_debugging_disk_backend_`, `etcd_snap_(db_)?fsync`, `etcd_debugging_snap_save_marshalling`, // steps of bbolt and raft
-	`etcd_debugging_mvcc_(db|index)_compaction_(pause|total|last)`, // compactions run in slices
+	`etcd_debugging_mvcc_(db|index)_compaction_(pause|total|last)`,                     // compactions run in slices
 	`etcd_debugging_server_watch_send_loop_`, `etcd_debugging_mvcc_slow_watcher_total`, // watches have no loops of their own
 	`etcd_debugging_store_`, `etcd_grpc_proxy_`, `etcd_server_feature_enabled`,
 }, "|") + `)`)

@@ -1,0 +1,81 @@
+//! Compares a few revisions of etcd's history with this cluster's. This takes milliseconds, whereas a hash of a large state takes
+//! a minute. It reveals a restore or a foreign write before replication continues on top of it.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use quorate_realms::kv::KeyChange;
+use quorate_wire::etcd::WatchResponse;
+
+use crate::error::{Error, Result};
+use crate::ms;
+use crate::shared::Shared;
+use crate::translate::event_record;
+
+/// How many revisions are compared although they are believed to be equal. It exceeds the revisions of one `ReplayRequest`.
+const OVERLAP: u64 = 32;
+
+fn add_change(hasher: &mut DefaultHasher, change: &KeyChange<'_>) {
+    let record = &change.record;
+    let version = (!change.is_deletion).then_some((record.value, record.create_revision, record.version, record.lease));
+    (change.revision.0, record.key, version).hash(hasher);
+}
+
+/// Whether both clusters have the same changes from shortly before `trusted_revision` up to `last_revision`. Both must have
+/// reached the latter. Compacted revisions are skipped.
+pub async fn is_equal(shared: &Shared, member: usize, trusted_revision: u64, last_revision: u64) -> Result<bool> {
+    // A difference has grave consequences, so it must not rest on one watch.
+    Ok(compare(shared, member, trusted_revision, last_revision).await?
+        || compare(shared, member, trusted_revision, last_revision).await?)
+}
+
+async fn compare(shared: &Shared, member: usize, trusted_revision: u64, last_revision: u64) -> Result<bool> {
+    let view = shared.read_view().await?;
+    let mut start = trusted_revision.saturating_sub(OVERLAP).max(view.compacted().min(trusted_revision)).max(1);
+    let etcd_hash = loop {
+        if start >= last_revision {
+            return Ok(true);
+        }
+        match hash_events(shared, member, start, last_revision).await? {
+            Events::Hash(hash) => break hash,
+            Events::Compacted(revision) => start = revision.max(start + 1),
+        }
+    };
+    let (mut hasher, mut cursor, mut is_past_end) = (DefaultHasher::new(), view.walk_after(start), false);
+    loop {
+        let is_done = view.walk(&mut cursor, &mut 1024, |change| match change.revision.0 > last_revision {
+            true => is_past_end = true,
+            false => add_change(&mut hasher, change),
+        });
+        match view.error() {
+            Some(_) => return Err(Error::UnreadableHistory),
+            None if is_done || is_past_end => return Ok(hasher.finish() == etcd_hash),
+            None => shared.yield_now().await,
+        }
+    }
+}
+
+enum Events {
+    Hash(u64),
+    Compacted(u64),
+}
+
+/// Hashes etcd's events after the revision `start`. The watch begins one revision earlier, because etcd may have dropped some
+/// events of its compaction revision.
+async fn hash_events(shared: &Shared, member: usize, start: u64, last_revision: u64) -> Result<Events> {
+    let (call, mut hasher, mut revision) = (shared.watch(member, (&[0], &[0]), start), DefaultHasher::new(), 0);
+    while let Some(response) = shared.next_message_within::<WatchResponse>(&call, ms(5000)).await? {
+        if response.compact_revision != 0 {
+            return Ok(Events::Compacted(response.compact_revision));
+        }
+        for record in response.events.iter().map(event_record) {
+            revision = record.mod_revision;
+            if (start + 1..=last_revision).contains(&revision) {
+                add_change(&mut hasher, &KeyChange::new((revision, 0), record));
+            }
+        }
+        if revision > last_revision || revision == last_revision && !response.fragment {
+            return Ok(Events::Hash(hasher.finish()));
+        }
+    }
+    Err(Error::WatchEnded(call.url.clone()))
+}
