@@ -277,10 +277,15 @@ impl World {
     /// a batch, another has lost the snapshot that covers it, and the third never had either. The run passes only if a
     /// node reports the election deadlock.
     pub(super) fn end_if_unrecoverable(&mut self) -> bool {
-        if self.leader().is_some() || self.is_recoverable() {
+        // If only some leaves are lost, a node can lead, and the cluster waits for `quorate lost`.
+        let reports_lost_keys = self
+            .machines
+            .processes()
+            .any(|(_, process)| process.core.order.volume().checkpoints.lost_ranges.read() > 0);
+        if self.leader().is_some() && !reports_lost_keys || self.is_recoverable() {
             return false;
         }
-        if self.machines.replicas().any(|replica| replica.election_deadlock().is_some()) {
+        if reports_lost_keys || self.machines.replicas().any(|replica| replica.election_deadlock().is_some()) {
             self.stats.election_deadlocks += 1;
             self.enter_phase(Phase::Finished);
         } else {

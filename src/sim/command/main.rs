@@ -25,7 +25,7 @@ pub struct Args {
     /// Run worlds with ZooKeeper sessions. Each kind of world has its own seeds.
     #[arg(long, group = "scenario")]
     pub sessions: bool,
-    /// Run quick worlds with the usual faults, and with few operations and checkpoints.
+    /// Run short worlds with the usual kinds of faults, and with few operations and checkpoints.
     #[arg(long, group = "scenario")]
     pub consensus: bool,
     /// Run worlds with clients of the native door.

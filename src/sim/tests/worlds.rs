@@ -83,3 +83,8 @@ fn agents_and_datacenters() {
 fn damage_below_the_base_does_not_stop_acknowledgements() {
     assert_eq!(run(Scenario::Consensus, 72_006_313, false).failure, None);
 }
+
+#[test]
+fn the_loss_of_both_copies_of_a_checkpoint_is_reported() {
+    assert_eq!(run(Scenario::Consensus, 72_014_089, false).failure, None);
+}
