@@ -23,6 +23,8 @@ use crate::late_writes;
 const LOCK_FILE: &str = "lock";
 const TEMP_SUFFIX: &str = ".new";
 const PROBE_FILE: &str = "probe";
+/// If this environment variable is set, a node acts as if the file system lacked `O_DIRECT`.
+const BUFFERED_IO_ENV: &str = "QUORATE_BUFFERED_IO";
 
 /// The name of the *spare*: a removed checkpoint root file that is kept, so that the next root file can overwrite it. It
 /// reserves disk space for that root, in case other programs fill the file system.
@@ -47,12 +49,6 @@ pub enum DirError {
     InvalidKey { dir: PathBuf, length: usize },
     #[error("cannot open data directory {dir}: {error}; check --data and its owner", dir = .dir.display())]
     Open { dir: PathBuf, error: io::Error },
-    #[error(
-        "the file system of {dir} does not support O_DIRECT writes ({error}); pass a --data on ext4, xfs or btrfs, not on a \
-         network or overlay file system",
-        dir = .dir.display()
-    )]
-    DirectIoUnsupported { dir: PathBuf, error: io::Error },
 }
 
 /// An open and locked data directory. The lock is held until this value is dropped or the process ends.
@@ -60,6 +56,8 @@ pub struct DataDir {
     path: PathBuf,
     handle: File,
     is_read_only: bool,
+    /// `O_DIRECT`, or 0 if the files are accessed through the page cache.
+    direct_flag: i32,
     /// Set when the node's stages exist.
     pub(crate) pacer: OnceLock<Arc<IoPacer>>,
     /// The value of `--disk`, if any. No segment is created beyond it.
@@ -69,7 +67,15 @@ pub struct DataDir {
 
 impl DataDir {
     fn new(path: &Path, handle: File, is_read_only: bool, _lock: Option<File>) -> DataDir {
-        DataDir { path: path.into(), handle, is_read_only, pacer: OnceLock::new(), disk_limit: OnceLock::new(), _lock }
+        DataDir {
+            path: path.into(),
+            handle,
+            is_read_only,
+            direct_flag: libc::O_DIRECT,
+            pacer: OnceLock::new(),
+            disk_limit: OnceLock::new(),
+            _lock,
+        }
     }
 
     /// Opens the directory for the server. Creates it if necessary, restricts it to its owner, locks it and removes temporary
@@ -85,7 +91,7 @@ impl DataDir {
         // system here, because it must not prevent the start.
         write!(lock, "{}", std::process::id()).or_else(ignore_disk_full).map_err(open_error)?;
         let handle = File::open(path).map_err(open_error)?;
-        let dir = DataDir::new(path, handle, false, Some(lock));
+        let mut dir = DataDir::new(path, handle, false, Some(lock));
         for dir_entry in fs::read_dir(path).map_err(open_error)? {
             let path = dir_entry.map_err(open_error)?.path();
             if path.file_name().and_then(|name| name.to_str()).is_some_and(is_temporary) {
@@ -93,7 +99,7 @@ impl DataDir {
             }
         }
         dir.sync().map_err(open_error)?;
-        dir.probe_direct_io()?;
+        dir.direct_flag = probe_direct_flag(&path.join(format!("{PROBE_FILE}{TEMP_SUFFIX}"))).map_err(open_error)?;
         Ok(dir)
     }
 
@@ -119,7 +125,17 @@ impl DataDir {
             Err(e) => return Err(open_error(e)),
         };
         let handle = File::open(path).map_err(open_error)?;
-        Ok(DataDir::new(path, handle, true, lock))
+        let mut dir = DataDir::new(path, handle, true, lock);
+        let read_result =
+            dir.open_file(ports::File::Superblock).and_then(|file| file.read_at(BlockMut::zeroed(PAGE).bytes_mut(), 0));
+        if read_result.is_err_and(|error| error.raw_os_error() == Some(libc::EINVAL)) {
+            dir.direct_flag = 0;
+        }
+        Ok(dir)
+    }
+
+    pub fn uses_direct_io(&self) -> bool {
+        self.direct_flag != 0
     }
 
     pub fn path(&self) -> &Path {
@@ -149,11 +165,11 @@ impl DataDir {
         })
     }
 
-    /// Opens a file for direct I/O. A completed write is durable, together with all metadata needed to read it. The next process
+    /// Opens a file. A completed write is durable, together with all metadata needed to read it. The next process
     /// that opens the directory waits until this handle is closed and the kernel has completed all I/O on it.
     pub fn open_file(&self, file: ports::File) -> io::Result<File> {
         let mut options = OpenOptions::new();
-        options.read(true).write(!self.is_read_only).custom_flags(libc::O_DIRECT | libc::O_DSYNC);
+        options.read(true).write(!self.is_read_only).custom_flags(self.direct_flag | libc::O_DSYNC);
         let handle = open_with_retry(&options, &self.path_of(file))?;
         if !self.is_read_only {
             late_writes::lock_for_writing(&handle)?;
@@ -330,11 +346,13 @@ impl DataDir {
 
     fn write_zeroed(&self, file: ports::File, len: u64, fill: Fill) -> io::Result<Duration> {
         let (final_path, temp_path) = (self.path_of(file), self.temp_path(file));
-        let temp_file = open_with_retry(private_options().truncate(true).custom_flags(libc::O_DIRECT), &temp_path)?;
+        let temp_file = open_with_retry(private_options().truncate(true).custom_flags(self.direct_flag), &temp_path)?;
         late_writes::lock_for_writing(&temp_file)?;
         self.pacer().created_bytes.fetch_add(len, std::sync::atomic::Ordering::Relaxed);
         let write_time = fill.apply(&temp_file, len, &self.pacer())?;
         temp_file.sync_all()?;
+        // The zeros may be cached in large folios, and each small write would then write a whole folio.
+        late_writes::drop_cache(&temp_file);
         fs::rename(&temp_path, &final_path)?;
         self.sync().map(|()| write_time)
     }
@@ -353,19 +371,17 @@ impl DataDir {
     fn path_of(&self, file: ports::File) -> PathBuf {
         self.path.join(file.to_string())
     }
+}
 
-    fn probe_direct_io(&self) -> Result<(), DirError> {
-        let path = self.path.join(format!("{PROBE_FILE}{TEMP_SUFFIX}"));
-        let probe = || {
-            let out = private_options().truncate(true).custom_flags(libc::O_DIRECT).open(&path)?;
-            out.write_all_at(BlockMut::zeroed(PAGE).freeze().padded(), 0).or_else(ignore_disk_full)
-        };
-        let result = probe();
-        let _ = fs::remove_file(&path);
-        result.map_err(|error| match error.raw_os_error() {
-            Some(libc::EINVAL) => DirError::DirectIoUnsupported { dir: self.path.clone(), error },
-            _ => DirError::Open { dir: self.path.clone(), error },
-        })
+/// Returns `O_DIRECT` if a new file at `path` can be written with that flag, and otherwise 0. Writes are synced either way.
+pub fn probe_direct_flag(path: &Path) -> io::Result<i32> {
+    let file = private_options().truncate(true).custom_flags(libc::O_DIRECT).open(path);
+    let result =
+        file.and_then(|file| file.write_all_at(BlockMut::zeroed(PAGE).freeze().padded(), 0).or_else(ignore_disk_full));
+    let _ = fs::remove_file(path);
+    match result {
+        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(0),
+        result => result.map(|()| if std::env::var_os(BUFFERED_IO_ENV).is_some() { 0 } else { libc::O_DIRECT }),
     }
 }
 

@@ -61,8 +61,7 @@ impl StartError {
             StartError::Config(_)
             | StartError::Tls(_)
             | StartError::Secret { .. }
-            | StartError::DiskTooSmall { .. }
-            | StartError::Dir(DirError::DirectIoUnsupported { .. }) => ExitStatus::InvalidConfig,
+            | StartError::DiskTooSmall { .. } => ExitStatus::InvalidConfig,
             StartError::Dir(DirError::InvalidKey { .. }) => ExitStatus::DamagedData,
             StartError::Journal { error, .. } => journal_exit_status(error),
             _ => ExitStatus::Failure,

@@ -27,7 +27,7 @@ pub fn wait_for_writers(path: &Path, timeout: Duration) -> io::Result<()> {
     loop {
         match file.try_lock() {
             // Closing the file would not release the lock while a newly forked child still has the descriptor.
-            Ok(()) => return file.sync_all().and_then(|()| file.unlock()),
+            Ok(()) => return file.sync_all().map(|()| drop_cache(&file)).and_then(|()| file.unlock()),
             Err(TryLockError::Error(error)) => return Err(error),
             Err(TryLockError::WouldBlock) => {}
         }
@@ -46,6 +46,11 @@ pub fn wait_for_writers(path: &Path, timeout: Duration) -> io::Result<()> {
         }
         std::thread::sleep(Duration::from_millis(5));
     }
+}
+
+/// Removes a synced file from the page cache. After a failed buffered write, the cache can hold data that the disk lacks.
+pub fn drop_cache(file: &File) {
+    _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
 }
 
 /// Describes the process that holds the lock, with its pid if `/proc/locks` lists it.

@@ -55,7 +55,7 @@ use std::io;
 
 pub use blocking_disk::FileDisk;
 pub use clock::{now, wall_ms};
-pub use dir::{DataDir, DirError};
+pub use dir::{DataDir, DirError, probe_direct_flag};
 pub use entropy::{random, random_bytes};
 pub use exit::{ExitStatus, LoopError, ServeError};
 pub use import::{format_from_snapshot, import};

@@ -42,7 +42,7 @@ pub fn serve(mut config: Config, reloaders: Vec<Reloader>) -> Result<(), ServeEr
     log_startup(&config, &storage.journal, runtime);
 
     let (mut node, admin_channels) = Node::build(&config, storage, security)?;
-    let backend = node.admin_backend(admin_channels, token);
+    let backend = node.admin_backend(admin_channels, token, runtime);
     let is_removed = backend.is_removed.clone();
     admin::start(listeners.admin.take(), backend).map_err(StartError::Thread)?;
     node.start(runtime, listeners).map_err(StartError::Thread)?.wait()?;

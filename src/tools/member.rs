@@ -1,7 +1,5 @@
 //! `quorate member` lists and changes the cluster's members. Changes are sent to the leader.
 
-use std::net::SocketAddr;
-
 use anyhow::{Context, Result, anyhow, bail};
 use quorate_runtime::admin::json;
 use serde_json::Value;
@@ -25,8 +23,9 @@ enum Action {
         /// The new node's id, from 1 to 255. It must not be in use.
         #[arg(value_parser = clap::value_parser!(u8).range(1..))]
         id: u8,
-        /// The new node's peer address.
-        address: SocketAddr,
+        /// The new node's peer address, as HOST:PORT.
+        #[arg(value_parser = parse_address)]
+        address: String,
     },
     /// Promote a learner to a voter. The learner must have caught up.
     Promote {
@@ -63,6 +62,12 @@ pub fn run(Args { action, nodes }: &Args) -> Result<()> {
             change_members(nodes, "DELETE", &format!("/member/{id}"))
         }
     }
+}
+
+fn parse_address(text: &str) -> Result<String, &'static str> {
+    quorate_base::Member::is_valid_address(text)
+        .then(|| text.into())
+        .ok_or("expected a host name or an IP address, and a port")
 }
 
 fn not_a_member(id: u8) -> String {

@@ -212,3 +212,29 @@ fn small_disks_sustain_writes() {
     println!("{writes_per_second} writes/s over {seconds} s, none refused");
     assert!(writes_per_second * 10 > rate * 8, "the machine is too slow for {rate} writes/s: pass QUORATE_RATE");
 }
+
+#[test]
+#[ignore = "needs root for a mount"]
+fn a_directory_works_without_direct_io() {
+    use std::os::unix::fs::FileExt;
+
+    use quorate_base::ports::File::Superblock;
+    use quorate_runtime::DataDir;
+
+    let dir = testkit::temp_dir();
+    let run = |words: &[&str]| {
+        assert!(std::process::Command::new(words[0]).args(&words[1..]).arg(dir.path()).status().unwrap().success())
+    };
+    run(&["mount", "-t", "ramfs", "none"]);
+    let result = (|| {
+        let data = DataDir::open(dir.path())?;
+        data.create(Superblock, 4096)?;
+        data.open_file(Superblock)?.write_all_at(&[7; 4096], 0)?;
+        drop(data);
+        let (data, mut bytes) = (DataDir::open_read_only(dir.path())?, [0; 1]);
+        data.open_file(Superblock)?.read_exact_at(&mut bytes, 0)?;
+        anyhow::Ok((data.uses_direct_io(), bytes))
+    })();
+    run(&["umount", "--lazy"]);
+    assert_eq!(result.unwrap(), (false, [7]));
+}

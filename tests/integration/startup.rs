@@ -198,8 +198,7 @@ fn a_file_system_without_direct_writes_is_reported() {
     let mount_point = tmp.join("ramfs");
     std::fs::create_dir(&mount_point).unwrap();
     run_ok(Command::new("mount").args(["-t", "ramfs", "none"]).arg(&mount_point));
-    let stderr =
-        std::panic::catch_unwind(|| expect_exit(1, quorate(&["format", "--data"]).arg(mount_point.join("data"))));
+    let output = quorate(&["doctor", "--data"]).arg(mount_point.join("data")).output();
     run_ok(Command::new("umount").arg(&mount_point));
-    assert_contains(&stderr.unwrap(), &["O_DIRECT", "--data", "ext4"]);
+    assert_contains(&String::from_utf8_lossy(&output.unwrap().stdout), &["O_DIRECT is not available", "ext4"]);
 }

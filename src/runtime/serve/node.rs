@@ -65,6 +65,11 @@ impl<'a> Node<'a> {
         security: Security,
     ) -> Result<(Node<'a>, AdminChannels), StartError> {
         let Storage { dir, mut disk, params, journal } = storage;
+        if !dir.uses_direct_io() {
+            tracing::warn!(
+                "O_DIRECT is not available in the data directory. Writes are as durable without it, but slower"
+            );
+        }
         let memory_budget = config.memory_limit.unwrap_or_else(budget::default);
         let tuning = tuning(config, &params, memory_budget);
         let loops = &config.loops;
@@ -112,7 +117,7 @@ impl<'a> Node<'a> {
     }
 
     /// Connects the admin port to the stages.
-    pub fn admin_backend(&mut self, channels: AdminChannels, token: Token) -> admin::Backend {
+    pub fn admin_backend(&mut self, channels: AdminChannels, token: Token, runtime: Runtime) -> admin::Backend {
         let (mailbox, peer_mailbox) = admin::Mailbox::open(self.waker(Endpoint::Stage(Stage::Peer)));
         self.core.peers.set_mailbox(peer_mailbox);
         let Security { tls, peer_secrets, reload_errors } = &self.security;
@@ -124,7 +129,7 @@ impl<'a> Node<'a> {
             node_client: admin::NodeClient::new(channels.requests, channels.responses, order_waker),
             doors: self.doors.clone(),
             wakers: self.wakers.clone(),
-            metrics_sources: self.metrics_sources(metric_sources::channel_metrics(channels.depths)),
+            metrics_sources: self.metrics_sources(metric_sources::channel_metrics(channels.depths), runtime),
             downloads: Arc::default(),
             tls: tls.clone(),
             permissions: self.config.permissions.clone(),
@@ -143,13 +148,23 @@ impl<'a> Node<'a> {
         }
     }
 
-    fn metrics_sources(&self, channel_metrics: MetricsSource) -> Vec<MetricsSource> {
+    fn metrics_sources(&self, channel_metrics: MetricsSource, runtime: Runtime) -> Vec<MetricsSource> {
         let process_metrics: MetricsSource = Box::new(metric_sources::write_process_metrics);
         let mut sources = vec![process_metrics, metric_sources::memory_metrics(self.account.clone())];
         sources.extend(self.edges.iter().enumerate().map(|(index, edge)| metric_sources::edge_metrics(index, edge)));
         sources.push(metric_sources::order_metrics(&self.core.order));
         sources.push(metric_sources::peer_metrics(&self.core.peers));
         sources.push(channel_metrics);
+        let is_direct = self.dir.uses_direct_io();
+        sources.push(Box::new(move |writer| {
+            writer.gauge(
+                "io_uring",
+                "1 if the node uses io_uring, and 0 if it uses epoll.",
+                &[],
+                u64::from(runtime != Runtime::Epoll),
+            );
+            writer.gauge("direct_io", "1 if the node's files bypass the page cache.", &[], u64::from(is_direct));
+        }));
         for (spec, counters) in self.config.loops.iter().zip(&self.counters) {
             sources.push(metric_sources::loop_metrics(spec.name.clone(), counters.clone()));
         }

@@ -3,13 +3,13 @@
 use std::fs::OpenOptions;
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_base::{BlockMut, PAGE};
 use quorate_journal::{DiskSpace, LimitTooSmall, Params};
 use quorate_runtime::config::Config;
-use quorate_runtime::disk_space;
+use quorate_runtime::{disk_space, probe_direct_flag};
 
 use super::Report;
 use crate::tools::table::{format_bytes, format_millis};
@@ -31,15 +31,18 @@ pub fn check_latency(config: &Config, report: &mut Report) {
     let dir = existing_dir(config);
     let mut latencies = match measure(dir, 1) {
         Ok(latencies) => latencies,
-        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
-            let message = format!("the file system of {} does not support direct writes", dir.display());
-            return report.critical("disk", message, "Put the data directory on ext4, xfs or btrfs.");
-        }
         Err(error) => {
             let message = format!("nothing can be written in {}: {error}", dir.display());
             return report.critical("disk", message, "Run this as the node's user, and check --data.");
         }
     };
+    if probe_direct_flag(&scratch_path(dir)).is_ok_and(|flag| flag == 0) {
+        let message =
+            format!("O_DIRECT is not available in {}, so synced writes go through the page cache", dir.display());
+        report.warn("direct I/O", message, "They are as durable, but slower. Prefer ext4 or xfs.");
+    } else {
+        report.ok("direct I/O", "the file system supports O_DIRECT");
+    }
     latencies.sort_unstable();
     let (dir, median) = (dir.display(), latencies[WRITE_COUNT / 2]);
     let [median_ms, worst_ms] = [median, latencies[WRITE_COUNT - 1]].map(|time| format_millis(time.as_secs_f64()));
@@ -66,13 +69,17 @@ pub fn check_latency(config: &Config, report: &mut Report) {
     }
 }
 
+fn scratch_path(dir: &Path) -> PathBuf {
+    dir.join(format!("doctor-{}.new", std::process::id()))
+}
+
 /// Measures the latency of writes that resemble those of the log: sequential, synced pages in a file that is already filled.
 /// `writer_count` threads write at once.
 fn measure(dir: &Path, writer_count: usize) -> io::Result<Vec<Duration>> {
-    // A server deletes `.new` files at startup, so the file does not leak if this process dies.
-    let path = dir.join(format!("doctor-{}.new", std::process::id()));
+    let path = scratch_path(dir);
     let mut options = OpenOptions::new();
-    let options = options.write(true).create_new(true).mode(0o600).custom_flags(libc::O_DIRECT | libc::O_DSYNC);
+    let options =
+        options.write(true).create_new(true).mode(0o600).custom_flags(probe_direct_flag(&path)? | libc::O_DSYNC);
     let file = options.open(&path).inspect_err(|_| drop(std::fs::remove_file(&path)))?;
     let time_writes = || -> io::Result<Vec<Duration>> {
         file.write_all_at(BlockMut::zeroed(WRITE_COUNT * PAGE).freeze().padded(), 0)?;
