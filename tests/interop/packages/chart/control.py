@@ -17,7 +17,7 @@ CONTROLLERS = "statefulset,job,cronjob,serviceaccount,root-ca-cert-publisher,gar
 
 
 class Control:
-    def __init__(self, programs, quorate):
+    def __init__(self, programs, quorate, controllers=CONTROLLERS):
         HOME.mkdir()
         self.token = os.urandom(16).hex()
         (HOME / "tokens").write_text(f"{self.token},admin,admin,system:masters\n")
@@ -27,7 +27,7 @@ class Control:
         hosts.command(f"""cd {HOME}; exec >/dev/null
             ip link set lo up
             openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=api -keyout server.key \
-              -addext subjectAltName=IP:{ADDRESS} -out server.pem 2>/dev/null
+              -addext subjectAltName=IP:{ADDRESS},IP:10.96.0.1 -out server.pem 2>/dev/null
             kubectl config set-cluster test --server https://{ADDRESS}:{PORT} --certificate-authority {AUTHORITY}
             kubectl config set-credentials admin --token {self.token}
             kubectl config set-context test --cluster test --user admin
@@ -40,14 +40,14 @@ class Control:
             --service-account-issuer test --service-account-key-file server.pem --service-account-signing-key-file server.key
             --service-cluster-ip-range 10.96.0.0/24""")
         hosts.until(self.is_ready, lambda: (HOME / "kube-apiserver.log").read_text()[-2000:])
-        self.start("kube-controller-manager", f"""--kubeconfig config --controllers {CONTROLLERS} --root-ca-file server.pem
+        self.start("kube-controller-manager", f"""--kubeconfig config --controllers {controllers} --root-ca-file server.pem
             --leader-elect=false --secure-port 0""")
         hosts.until(lambda: self.call("GET", "namespaces/default/serviceaccounts/default"),
                     lambda: (HOME / "kube-controller-manager.log").read_text()[-2000:])
 
     def start(self, program, arguments):
         with open(HOME / f"{pathlib.Path(program).name}.log", "w") as log:
-            subprocess.Popen([program, *arguments.split()], cwd=HOME, stdout=log, stderr=log)
+            return subprocess.Popen([program, *arguments.split()], cwd=HOME, stdout=log, stderr=log)
 
     def is_ready(self):
         try:
@@ -55,10 +55,10 @@ class Control:
         except OSError:
             time.sleep(0.5)
 
-    def call(self, method, path, body=None):
-        """Calls the core API. Returns None if the object does not exist, or has been replaced."""
+    def call(self, method, path, body=None, group="api"):
+        """Calls the API. Returns None if the object does not exist, or has been replaced."""
         kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
-        request = urllib.request.Request(f"https://{ADDRESS}:{PORT}/api/v1/{path}", body and json.dumps(body).encode(),
+        request = urllib.request.Request(f"https://{ADDRESS}:{PORT}/{group}/v1/{path}", body and json.dumps(body).encode(),
                                          {"Authorization": f"Bearer {self.token}", "Content-Type": kind}, method=method)
         try:
             return json.load(urllib.request.urlopen(request, context=self.trust, timeout=30))
