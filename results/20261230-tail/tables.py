@@ -77,6 +77,8 @@ def final_targets():
     yield "slowest write of all rounds while 1.5 M keys are deleted, ms", 50, *slowest
     ours, *others = (figure("starts-final", "ready_s", "kill", system) for system in ["quorate-1", "zookeeper", "etcd"])
     yield "time until ready after a kill, over the better of ZooKeeper and etcd", 1, ours / min(others)
+    ours, *others = (figure("starts-one-read", "ready_s", "kill", system) for system in ["quorate-1", "zookeeper", "etcd"])
+    yield "the same, with a log that is read only once", 1, ours / min(others)
 
 
 def table(title, columns, rows):

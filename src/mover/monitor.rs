@@ -35,6 +35,7 @@ impl Shared {
 
     /// Records that etcd differs from this cluster. A copy then stops serving, and a primary fences etcd.
     pub async fn report_surprise(&self, reason: String) -> Result<()> {
+        self.leader.borrow_mut().verified = None; // This stops a switch that is under way.
         let op = if self.move_state().is_following() && !self.move_state().is_diverged() {
             MoveOp::Verified { revision: self.applied().revision, failure: Some(reason) }
         } else if self.move_state().is_reverse_replicating() {

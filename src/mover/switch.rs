@@ -184,9 +184,8 @@ async fn take_over(shared: &Shared, member: usize, is_real_switch: bool, pause_m
         }
         if needs_seal {
             timed_step(shared, "sealing etcd", fence::seal(shared, member)).await?;
-            // Check only that the connection is unchanged. Enabling authentication may end the mover's watch, which invalidates
-            // the verification, but the watch is no longer needed at this point.
-            if shared.links.borrow().shared_id(member) != Some(connection.link) {
+            // Enabling authentication may end the mover's watch, which is no longer needed.
+            if !verification::is_connection_verified(shared, member) {
                 return Err(Error::NotVerified);
             }
         }

@@ -34,7 +34,7 @@ pub struct MemberHash {
 pub struct Connection {
     /// A counter that changes whenever the watch fails.
     restart_count: u64,
-    pub link: LinkId,
+    link: LinkId,
 }
 
 /// A successful verification.

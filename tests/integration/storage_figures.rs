@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use quorate_base::Rng;
 use quorate_client::Client;
-use quorate_realms::kv::ops::{Delete, HistoryQuery, Range};
+use quorate_realms::kv::ops::{Delete, Grant, HistoryQuery, Put, Range};
 use serde_json::json;
 use testkit::{Cluster, Node, Server, env_or, poll_until, put_op, quorate, temp_dir, wait_for_ok, wait_until};
 
@@ -263,12 +263,21 @@ fn nearly_full_disks_survive_random_overwrites() {
 #[ignore = "manual: needs an optimised server"]
 fn a_spilled_deletion_keeps_both_limits() {
     const VALUE_BYTES: usize = 100_000;
+    const KEY_COUNT: u32 = 3_800;
     let dir = temp_dir();
     let mut server = Server::new(&dir.join("node"));
     server.set("disk", "1000000000").set("memory", "128M").set("kv-auto-compact", false).start();
     let (node, mut client) = (server.node(), server.client());
-    let revisions =
-        Vec::from_iter((0..4_000u32).map_while(|key| client.put(&key.to_be_bytes(), &value(key, VALUE_BYTES)).ok()));
+    // A range would get a tombstone instead.
+    let (lease, _) = client.grant(Grant { ttl_s: 600, ..Grant::default() }).unwrap();
+    let put = |key: u32| {
+        let put = || Put { key: key.to_be_bytes().into(), value: value(key, VALUE_BYTES), lease, ..Put::default() };
+        let (revision, _) = wait_for_ok("writes resume", || client.put_with(put()));
+        _ = client.compact(revision);
+        revision
+    };
+    // The overwrites leave garbage and free slots in the page files.
+    let revision = (0..KEY_COUNT).chain((0..KEY_COUNT).step_by(2)).map(put).max().unwrap();
     let spill_mb = || {
         let files = std::fs::read_dir(format!("/proc/{}/fd", node.pid))
             .unwrap()
@@ -278,15 +287,14 @@ fn a_spilled_deletion_keeps_both_limits() {
     let (mut peak_mb, mut peak_spill_mb) = (0, 0);
     std::thread::scope(|scope| {
         let worker = scope.spawn(|| {
-            client.delete_range(Delete { key: vec![0], end: vec![0], ..Delete::default() }).unwrap();
+            client.revoke(lease).unwrap();
             // These reads meet the blocks while they move into the checkpoint.
-            for key in (0..revisions.len() as u32).step_by(3) {
-                let range =
-                    Range { key: key.to_be_bytes().into(), revision: revisions[key as usize], ..Range::default() };
+            for key in (0..KEY_COUNT).step_by(3) {
+                let range = Range { key: key.to_be_bytes().into(), revision, ..Range::default() };
                 assert!(client.range(range).unwrap().kvs[0].value == value(key, VALUE_BYTES), "key {key}");
             }
             wait_until("the spill file is gone", || spill_mb() == 0);
-            _ = client.put(b"other", b"");
+            wait_for_ok("writes resume", || client.put(b"other", b""));
         });
         while !worker.is_finished() {
             (peak_mb, peak_spill_mb) = (peak_mb.max(directory_mb(&node) + spill_mb()), peak_spill_mb.max(spill_mb()));
@@ -296,7 +304,7 @@ fn a_spilled_deletion_keeps_both_limits() {
     let peak_mib = server.memory_kib("VmHWM") >> 10;
     println!(
         "{}",
-        json!({ "keys": revisions.len(), "peak_directory_mb": peak_mb, "peak_spill_mb": peak_spill_mb, "peak_mib": peak_mib })
+        json!({ "keys": KEY_COUNT, "peak_directory_mb": peak_mb, "peak_spill_mb": peak_spill_mb, "peak_mib": peak_mib })
     );
     assert!(peak_spill_mb > 250 && peak_mb <= 1_000 && peak_mib <= 147);
     assert!(!server.log().contains("ERROR"), "{}", server.log());
