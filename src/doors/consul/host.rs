@@ -206,10 +206,11 @@ pub fn has_left(state: &State, name: &str) -> bool {
 
 /// Builds the JSON fields of the node record for a server or an agent.
 pub fn node_body(datacenter: &str, address: &str, meta: &JsonObject) -> String {
+    let family = if address.contains(':') { "ipv6" } else { "ipv4" };
     let (mut meta, address) = (meta.clone(), Value::from(address));
     meta.insert("consul-network-segment".into(), "".into());
     format!(
-        r#""Datacenter":"{datacenter}","TaggedAddresses":{{"lan":{address},"wan":{address}}},"Meta":{}"#,
+        r#""Datacenter":"{datacenter}","TaggedAddresses":{{"lan":{address},"lan_{family}":{address},"wan":{address},"wan_{family}":{address}}},"Meta":{}"#,
         Value::from(meta)
     )
 }
