@@ -1,6 +1,6 @@
 //! Starts and kills the simulated processes.
 
-use quorate_base::{Member, Nanos, NodeId};
+use quorate_base::{Incarnation, Member, Nanos, NodeId};
 use quorate_journal::OpenError;
 
 use crate::clients::InFlight;
@@ -14,11 +14,16 @@ impl World {
         let latest_replica = self.machines.replicas().max_by_key(|node| node.commit());
         let Some(current_config) = latest_replica.map(|node| node.config().clone()) else { return };
         let has_leader = self.leader().is_some();
+        let incarnations = Vec::from_iter(self.machines.iter().map(|machine| machine.incarnation));
         for machine in &mut self.machines.0 {
             let Some(process) = &mut machine.process else { continue };
             let node = process.replica();
             let other_members = || current_config.members().iter().filter(|member| member.id != node.node_id());
-            let is_known = |member: &Member| node.config().contains(member.member_id());
+            // A member whose disk was replaced can confirm nothing.
+            let is_wiped = |member: &Member| {
+                member.incarnation != Incarnation::UNKNOWN && !incarnations.contains(&member.incarnation)
+            };
+            let is_known = |member: &Member| node.config().contains(member.member_id()) && !is_wiped(member);
             if !has_leader && node.log().first_unknown().is_some() {
                 process.core.peers.set_trusted_peers(machine.peer_addresses.clone());
             } else if !node.is_joining() && !other_members().any(is_known) {

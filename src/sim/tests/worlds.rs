@@ -88,3 +88,8 @@ fn damage_below_the_base_does_not_stop_acknowledgements() {
 fn the_loss_of_both_copies_of_a_checkpoint_is_reported() {
     assert_eq!(run(Scenario::Consensus, 72_014_089, false).failure, None);
 }
+
+#[test]
+fn trusted_peers_help_a_member_that_knows_only_a_lost_disk() {
+    assert_eq!(run(Scenario::Consensus, 72_045_831, false).failure, None);
+}
