@@ -107,9 +107,6 @@ pub fn open(
     if superblock.build.is_unsupported() {
         return Err(OpenError::OldRelease { written_by: superblock.build });
     }
-    for file in orphan_files {
-        disk.remove(file)?;
-    }
     // Repair the frames before `begin_era` below starts a new era (see `Frame::era`). From then on, every batch needs an intact
     // frame of its own. Otherwise the next recovery could mistake the stale frame of a truncated batch at the same index for its
     // frame.
@@ -132,6 +129,10 @@ pub fn open(
     log.params.window_batches = params.window_batches;
     superblock.repair(disk)?;
     next_superblock.write(disk)?;
+    // Until now, a half-written superblock that this start could not read may have listed these files.
+    for file in orphan_files {
+        disk.remove(file)?;
+    }
     let hard_state = next_superblock.hard_state.clone();
     log.superblock = next_superblock;
     Ok(OpenedJournal { cluster: log.superblock.cluster, node: log.superblock.node, hard_state, log, snapshots, report })

@@ -93,3 +93,8 @@ fn the_loss_of_both_copies_of_a_checkpoint_is_reported() {
 fn trusted_peers_help_a_member_that_knows_only_a_lost_disk() {
     assert_eq!(run(Scenario::Consensus, 72_045_831, false).failure, None);
 }
+
+#[test]
+fn an_interrupted_start_removes_no_segment() {
+    assert_eq!(run(Scenario::Consensus, 72_057_634, false).failure, None);
+}
