@@ -124,10 +124,16 @@ async fn run_mode(shared: &Shared, mode: Mode) {
         Mode::Idle => std::future::pending().await,
         Mode::Diverged => follow::reopen_source(shared).await,
         Mode::Loading(_) => {
+            // Back off after a failure, because a snapshot is expensive for etcd.
+            let mut backoff = ms(0);
             let load = async || {
+                shared.sleep(backoff).await;
                 let result = load::run(shared).await;
-                // Back off after a failure, because a snapshot is expensive.
-                shared.sleep(ms(if result.is_err() && shared.best_member().is_ok() { 2000 } else { 0 })).await;
+                backoff = match result {
+                    Err(Error::Spool(_) | Error::Rejected(_)) => ms(60_000), // An operator must free space first.
+                    Err(_) if shared.best_member().is_ok() => ms(2000),
+                    _ => ms(0),
+                };
                 result
             };
             shared.run_periodically("loading", ms(0), load).await;

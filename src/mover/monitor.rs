@@ -77,7 +77,11 @@ async fn check_revision(shared: &Shared) -> Result<()> {
         true => shared.applied().revision,
         false => shared.leader.borrow().replicated_revision.unwrap_or(shared.move_state().replicated_revision),
     };
-    let revision = shared.source_revision(shared.best_member()?).await?;
+    let member = shared.best_member()?;
+    let revision = match shared.source_revision(member).await {
+        Err(error) if error.contains("corrupt cluster") => crate::fence::dry_run(shared, member).await?, // A fence stops reads too.
+        result => result?,
+    };
     shared.confirm("revision");
     if revision < known_revision {
         let reason =

@@ -140,7 +140,7 @@ impl Spool for LimitedFile {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         let len = bytes.len() as u64;
         if len > 0 && !self.volume.try_reserve(len) {
-            return Err(io::Error::other("it does not fit; raise --disk, or defragment etcd"));
+            return Err(io::Error::other("it does not fit; raise --disk, or defragment the source cluster"));
         }
         self.reserved_bytes += len;
         TEMP_FILE_BYTES.fetch_add(len, Ordering::Relaxed);

@@ -265,7 +265,7 @@ impl Server {
             http::write_expiry_gauges(&mut writer, &tls.current().cert_info);
         }
         let has_alarm = self.backend.local_move_report()["alarm"].is_string();
-        writer.gauge("move_alarm", "1 if a move from etcd needs an operator.", &[], u64::from(has_alarm));
+        writer.gauge("move_alarm", "1 if a live move needs an operator.", &[], u64::from(has_alarm));
         self.backend.metrics_sources.iter().for_each(|source| source(&mut writer));
         writer.finish()
     }
