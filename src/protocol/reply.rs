@@ -235,7 +235,7 @@ mod tests {
     #[test]
     fn every_status_code_round_trips() {
         let count = (0..100).filter_map(Status::from_code).count();
-        assert_eq!(count, 45, "a status is missing in from_code's list");
+        assert_eq!(count, 46, "a status is missing in from_code's list");
         assert_eq!(Status::from_code(Status::PermissionNotGranted as u16), Some(Status::PermissionNotGranted));
     }
 }
