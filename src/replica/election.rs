@@ -181,7 +181,13 @@ impl Replica {
 
     pub(super) fn on_pre_vote_response(&mut self, now: Nanos, from: MemberId, epoch: Epoch, granted: bool) {
         let State::PreCandidate(ballot) = &mut self.state else { return };
-        if granted && epoch == ballot.epoch && ballot.grant(from) && self.has_majority() && !self.is_finishing_install()
+        // A batch that was repaired meanwhile may have removed this node.
+        if granted
+            && epoch == ballot.epoch
+            && ballot.grant(from)
+            && self.has_majority()
+            && self.can_campaign()
+            && !self.is_finishing_install()
         {
             self.campaign(now, false);
         }

@@ -98,3 +98,8 @@ fn trusted_peers_help_a_member_that_knows_only_a_lost_disk() {
 fn an_interrupted_start_removes_no_segment() {
     assert_eq!(run(Scenario::Consensus, 72_057_634, false).failure, None);
 }
+
+#[test]
+fn a_voter_that_repairs_its_own_removal_does_not_campaign() {
+    assert_eq!(run(Scenario::Consensus, 72_078_306, false).failure, None);
+}

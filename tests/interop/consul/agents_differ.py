@@ -24,6 +24,7 @@ KNOWN = [
     r"agent/members .*\.(Port|Protocol|Delegate|Tags\.(segment|vsn_|expect|ft_|grpc_|wan_join))",
     r"agent/members\?wan=1 \.body",
     r"^left: members",
+    r"autopilot/state .*\.Meta",  # Consul fills this in late.
     r"join/10.77.0.2:9 \.body",
     r"^server: .*join/10.77.0.[46]",
     r"status/leader\?dc=dc2 \.body",
