@@ -27,6 +27,8 @@ alone, followed = (sum(row["writes_per_s"] for row in cost["loads"] if row["what
 ## {busy["state_mb"]:,} MB at half of etcd's {busy["highest_per_s"]:,.0f} writes/s
 
 {table(busy["periods"], ["took_ms", "writes_per_s", "pause_ms", "errors", "lag_ms", "lag_revisions"])}
+`move check` said: {busy["check"].splitlines()[-2]}.
+
 ## What following costs
 
 {table(cost["loads"], ["writes_per_s", "etcd_cores", "quorate_cores"])}

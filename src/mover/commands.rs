@@ -91,8 +91,7 @@ async fn check(shared: &Shared, command: MoveCommand) -> Result<u64> {
     let (revision, mut hashes) = (shared.source_revision(first_voter).await?, Vec::new());
     for (member, status) in voters() {
         let (url, MemberStatus { id, version, db_size, .. }) = (servers[*member].url(), status);
-        let minor_version = version.strip_prefix("3.").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
-        if minor_version.is_none_or(|minor_version| minor_version < 5) {
+        if status.is_too_old() {
             let advice = "upgrade it to 3.5 or later, or use `quorate import etcd`";
             problems.push(format!("{url} runs etcd {version}: {advice}"));
         } else if status.cluster_id != cluster_id {
@@ -122,6 +121,9 @@ async fn check(shared: &Shared, command: MoveCommand) -> Result<u64> {
                 "member {id:x} has not responded, or is not in `move-servers`: its clients cannot be counted"
             ));
         }
+    }
+    if voters().any(|(_, status)| status.is_too_old()) {
+        return Err(Error::Blocked(problems)); // Such a member lacks the calls below.
     }
     if shared.auth_status(first_voter).await?.enabled && !shared.move_state().is_sealed {
         shared.mailbox.add_note("authentication is on: close etcd's client port to other clients before the switch");

@@ -13,6 +13,8 @@ pub struct Endpoint {
 #[derive(Clone, Debug, Default)]
 pub struct Config {
     pub servers: Vec<Endpoint>,
+    /// Whether the mover presents a certificate. If so, etcd probably authenticates its clients by theirs.
+    pub has_client_cert: bool,
 }
 
 impl Endpoint {
@@ -38,7 +40,12 @@ impl Endpoint {
 
 impl Config {
     /// Validates the configuration keys `move-from` and `move-servers`. `has_tls` is true if `move-tls-ca` is set.
-    pub fn new(source_kind: Option<&str>, servers: &[String], has_tls: bool) -> Result<Option<Config>, ConfigError> {
+    pub fn new(
+        source_kind: Option<&str>,
+        servers: &[String],
+        has_tls: bool,
+        has_client_cert: bool,
+    ) -> Result<Option<Config>, ConfigError> {
         match (source_kind, servers) {
             (None, []) => return Ok(None),
             (Some("etcd"), []) => return Err(config_error("move-servers", "name the client URLs of all etcd members")),
@@ -52,6 +59,6 @@ impl Config {
         if !has_tls && servers.iter().any(|server| server.is_tls) {
             return Err(config_error("move-tls-ca", "name the CA of etcd's certificates, because a URL uses https"));
         }
-        Ok(Some(Config { servers }))
+        Ok(Some(Config { servers, has_client_cert }))
     }
 }

@@ -61,7 +61,7 @@ pub enum Error {
     SnapshotChecksum(Rc<str>),
     #[error(
         "revision {revision} has a key of {key_bytes} bytes with a value of {value_bytes}. The limits are {KEY_MAX} and \
-         {limit} bytes: delete it, and compact etcd"
+         {limit} bytes: delete it, and compact etcd beyond that deletion"
     )]
     ChangeTooLarge { revision: u64, key_bytes: usize, value_bytes: usize, limit: usize },
     #[error("etcd's users and roles take more than {limit} bytes; use `quorate import etcd`")]

@@ -31,6 +31,9 @@ pub async fn run(shared: &Shared) {
             None => shared.wait_for(|| shared.best_member().ok()).await,
         };
         let result = or(watch(shared, member, feed), detect_stall(shared, member)).await;
+        if let Err(error @ Error::ChangeTooLarge { .. }) = &result {
+            let _ = shared.report_surprise(error.to_string()).await; // If this fails, the next attempt reports it.
+        }
         let leader = &mut *shared.leader.borrow_mut();
         leader.watch_member = None;
         // Behind a proxy, the end of the watch may be the only sign of a restore. The seal ends the watch too.

@@ -130,7 +130,8 @@ async fn run_mode(shared: &Shared, mode: Mode) {
                 shared.sleep(backoff).await;
                 let result = load::run(shared).await;
                 backoff = match result {
-                    Err(Error::Spool(_) | Error::Rejected(_)) => ms(60_000), // An operator must free space first.
+                    // An operator must remove the cause of these errors first.
+                    Err(Error::Spool(_) | Error::Rejected(_) | Error::ChangeTooLarge { .. }) => ms(60_000),
                     Err(_) if shared.best_member().is_ok() => ms(2000),
                     _ => ms(0),
                 };

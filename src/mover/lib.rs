@@ -57,7 +57,7 @@ use std::task::{Context, Waker};
 pub use config::{Config, Endpoint};
 use futures_lite::future::or;
 pub use links::{IoRequest, LinkId};
-pub use mailbox::{CommandError, Mailbox, MoveCommand};
+pub use mailbox::{CommandError, Mailbox, MoveCommand, Overrides};
 use quorate_base::Nanos;
 use quorate_door::exchange::{MoverChannels, ToEdge, ToMover};
 pub use shared::Services;

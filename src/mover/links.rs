@@ -19,6 +19,8 @@ const UNREAD_BYTES_MAX: usize = 8 << 20;
 /// The maximum total size of the partly received responses to writes on one connection. Beyond this size, the call with the
 /// largest response fails.
 const WRITE_RESPONSES_MAX: usize = 16 << 20;
+/// The same limit for the unprocessed input of all calls on one connection.
+const INPUT_MAX: usize = 64 << 20;
 /// A connection that has been silent for this long is closed when a call on it times out.
 const IDLE_TIMEOUT: Nanos = ms(2500);
 
@@ -96,19 +98,24 @@ pub struct Call {
 }
 
 impl Link {
-    /// If the partly received responses to writes together exceed `WRITE_RESPONSES_MAX`, cancels the write that has the largest
-    /// one. Returns the event that fails that call.
-    fn cancel_largest_write(&mut self) -> Option<GrpcEvent> {
+    /// Cancels the call with the most input if all calls together exceed `INPUT_MAX`, or the largest write if the writes exceed
+    /// `WRITE_RESPONSES_MAX`. Returns the event that fails that call.
+    fn cancel_largest_call(&mut self) -> Option<GrpcEvent> {
         const RESOURCE_EXHAUSTED: u8 = 8;
         let grpc = self.grpc.as_mut()?;
-        let write_calls = self.calls.iter().filter(|(_, input)| input.borrow().is_write);
-        let response_sizes = write_calls.map(|(stream, _)| (grpc.buffered_bytes(*stream), *stream));
-        if response_sizes.clone().map(|(bytes, _)| bytes).sum::<usize>() <= WRITE_RESPONSES_MAX {
-            return None;
-        }
-        let (_, stream) = response_sizes.max()?;
+        let find_largest = |limit: usize, size: &dyn Fn(usize, &CallInput) -> usize| {
+            let sizes =
+                self.calls.iter().map(|(stream, input)| (size(grpc.buffered_bytes(*stream), &input.borrow()), *stream));
+            if sizes.clone().map(|(bytes, _)| bytes).sum::<usize>() > limit { sizes.max() } else { None }
+        };
+        let (_, stream) = find_largest(WRITE_RESPONSES_MAX, &|partial, input| if input.is_write { partial } else { 0 })
+            .or_else(|| {
+                find_largest(INPUT_MAX, &|partial, input| {
+                    partial + input.unread_bytes + input.messages.len() * size_of::<Vec<u8>>()
+                })
+            })?;
         grpc.cancel(&mut self.out, stream);
-        Some(GrpcEvent::Ended(stream, RESOURCE_EXHAUSTED, "the response exceeds the memory for relays".into()))
+        Some(GrpcEvent::Ended(stream, RESOURCE_EXHAUSTED, "the response exceeds the memory for a move".into()))
     }
 }
 
@@ -206,7 +213,7 @@ impl Links {
             Ok(events) => events,
             Err(error) => return self.close(id, &error.to_string()),
         };
-        events.extend(link.cancel_largest_write());
+        events.extend(link.cancel_largest_call());
         for event in events {
             match event {
                 GrpcEvent::Ready => link.is_ready = true,
@@ -318,15 +325,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_huge_response_to_a_write_fails_only_its_own_call() {
+    fn a_huge_response_fails_only_its_own_call() {
+        check_limit("/etcdserverpb.KV/Txn", WRITE_RESPONSES_MAX);
+        check_limit("/etcdserverpb.Maintenance/Status", INPUT_MAX);
+    }
+
+    fn check_limit(path: &str, limit: usize) {
         let servers = vec![Server { url: "etcd".into(), address: "etcd".into(), shared_link: None }];
         let links = Rc::new(RefCell::new(Links { servers, by_id: BTreeMap::new(), last_id: 0, requests: Vec::new() }));
-        let request = CallSpec { path: "/etcdserverpb.KV/Txn", messages: &[b""], token: b"", timeout: Some(ms(1)) };
+        let request = CallSpec { path, messages: &[b""], token: b"", timeout: Some(ms(1)) };
         let [huge_call, other_call] = [(); 2].map(|()| Links::start_call(&links, Nanos(0), 0, &request));
         let mut data = Vec::new();
         put_frame_header(&mut data, frame::SIZE_MAX, frame::DATA, 0, huge_call.stream);
         data.extend([0x7f; frame::SIZE_MAX]);
-        for _ in 0..=WRITE_RESPONSES_MAX / frame::SIZE_MAX {
+        for _ in 0..=limit / frame::SIZE_MAX {
             links.borrow_mut().on_bytes(Nanos(0), huge_call.link, &data);
         }
         assert!(matches!((huge_call.take_result(), other_call.take_result()), (Some(Err(_)), None)));

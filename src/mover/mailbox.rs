@@ -29,11 +29,9 @@ pub enum MoveCommand {
         restart: bool,
     },
     Rehearse,
-    /// Makes this cluster the primary. With `ignore_clients`, proceeds even if other clients still watch etcd. `is_port_closed`
-    /// confirms that other clients cannot reach etcd's client port.
+    /// Makes this cluster the primary.
     Switch {
-        ignore_clients: bool,
-        is_port_closed: bool,
+        overrides: Overrides,
         pause_max: Nanos,
     },
     /// Makes etcd the primary again. Like a switch, this rollback is aborted if it pauses writes for longer than `pause_max`.
@@ -50,12 +48,28 @@ pub enum MoveCommand {
     },
 }
 
+/// What the operator has confirmed for a switch, because the mover cannot check it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Overrides {
+    /// Other clients may still have streams on etcd.
+    pub ignore_clients: bool,
+    /// Other clients cannot reach etcd's client port.
+    pub is_port_closed: bool,
+    /// No other client has a certificate with the common name `root`.
+    pub has_no_root_cert: bool,
+}
+
+impl Overrides {
+    pub const NONE: Overrides = Overrides { ignore_clients: false, is_port_closed: false, has_no_root_cert: false };
+    pub const IGNORE_CLIENTS: Overrides = Overrides { ignore_clients: true, ..Overrides::NONE };
+}
+
 impl MoveCommand {
     /// The default limit on how long a switch or rollback pauses writes. It leaves time to abort and resume writes within one
     /// second.
     pub const PAUSE_MAX: Nanos = crate::ms(900);
     pub const SWITCH: MoveCommand =
-        MoveCommand::Switch { ignore_clients: false, is_port_closed: false, pause_max: MoveCommand::PAUSE_MAX };
+        MoveCommand::Switch { overrides: Overrides::NONE, pause_max: MoveCommand::PAUSE_MAX };
     pub const BACK: MoveCommand = MoveCommand::Back { pause_max: MoveCommand::PAUSE_MAX };
 
     /// Parses a command from an admin request. `name` is the step, such as `switch`, and `query` is the URL's query string.
@@ -71,8 +85,11 @@ impl MoveCommand {
             "start" => MoveCommand::Start { restart: has_flag("reload") },
             "rehearse" => MoveCommand::Rehearse,
             "switch" => MoveCommand::Switch {
-                ignore_clients: has_flag("ignore-clients"),
-                is_port_closed: has_flag("port-closed"),
+                overrides: Overrides {
+                    ignore_clients: has_flag("ignore-clients"),
+                    is_port_closed: has_flag("port-closed"),
+                    has_no_root_cert: has_flag("no-root-cert"),
+                },
                 pause_max,
             },
             "back" => MoveCommand::Back { pause_max },

@@ -11,17 +11,21 @@ use quorate_wire::etcd::{EmptyRequest, rpc};
 use crate::error::Result;
 use crate::ms;
 use crate::shared::Shared;
-use crate::source::SEAL_USER;
+use crate::source::{CREDENTIALS_ADVICE, SEAL_USER};
 
 pub const INTERVAL: Nanos = ms(400);
 /// The mover raises an alarm if it has not read etcd's revision for this long.
 const SILENCE_MAX: Nanos = ms(5000);
+/// A copy stops serving if etcd rejects the mover's credentials for this long. A single denial may be a race with the seal.
+const DENIAL_MAX: Nanos = ms(800);
 
 #[derive(Default)]
 pub struct Findings {
     /// When each fact was last confirmed, by its name in the status report.
     pub checked_at: BTreeMap<&'static str, Nanos>,
     started_at: Option<Nanos>,
+    /// The times of the first and the last denied call since the mover has read etcd's revision.
+    denials: Option<(Nanos, Nanos)>,
     /// etcd's users while its authentication is off. The seal would admit them.
     pub users: Vec<String>,
     /// The revision of etcd's users and roles under the seal.
@@ -31,6 +35,10 @@ pub struct Findings {
 impl Shared {
     pub fn confirm(&self, fact: &'static str) {
         self.leader.borrow_mut().findings.checked_at.insert(fact, self.now());
+    }
+
+    pub fn record_denial(&self) {
+        self.leader.borrow_mut().findings.denials.get_or_insert((self.now(), self.now())).1 = self.now();
     }
 
     /// Records that etcd differs from this cluster. A copy then stops serving, and a primary fences etcd.
@@ -73,6 +81,14 @@ async fn check_revision(shared: &Shared) -> Result<()> {
         return Ok(()); // `fence::keep_final` reads the revision.
     }
     let (is_following, is_leading) = (shared.move_state().is_following(), shared.move_state().is_reverse_replicating());
+    // The mover cannot copy the change that has locked it out, so the copy would grant access that etcd denies.
+    let denials = shared.leader.borrow().findings.denials;
+    if is_following
+        && !shared.move_state().is_diverged()
+        && denials.is_some_and(|(first, last)| last.since(first) > DENIAL_MAX)
+    {
+        return shared.report_surprise(format!("etcd no longer admits this cluster: {CREDENTIALS_ADVICE}")).await;
+    }
     let known_revision = match is_following {
         true => shared.applied().revision,
         false => shared.leader.borrow().replicated_revision.unwrap_or(shared.move_state().replicated_revision),
@@ -83,6 +99,7 @@ async fn check_revision(shared: &Shared) -> Result<()> {
         result => result?,
     };
     shared.confirm("revision");
+    shared.leader.borrow_mut().findings.denials = None;
     if revision < known_revision {
         let reason =
             format!("etcd went back from revision {known_revision} to {revision}: it has lost data or was restored");

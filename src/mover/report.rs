@@ -4,7 +4,7 @@ use quorate_base::Nanos;
 use quorate_realms::kv::move_state::{Phase, Verification};
 use serde_json::{Value, json};
 
-use crate::mailbox::MoveCommand;
+use crate::mailbox::{MoveCommand, Overrides};
 use crate::shared::{LoadProgress, Shared};
 use crate::source::{ClientCounts, SEAL_USER};
 use crate::verification;
@@ -83,7 +83,8 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
     if state.is_sealed {
         add_blocker(true, "etcd is still sealed from the last switch");
     }
-    let MoveCommand::Switch { ignore_clients, is_port_closed, .. } = command else { return blockers };
+    let MoveCommand::Switch { overrides, .. } = command else { return blockers };
+    let Overrides { ignore_clients, is_port_closed, has_no_root_cert } = overrides;
     if applied_state.is_nearly_full {
         let advice = "compact etcd, or raise --etcd-retention and --etcd-quota";
         add_blocker(false, &format!("the history or the data is near this cluster's limit: {advice}"));
@@ -96,6 +97,11 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
     if !users.is_empty() && !is_port_closed {
         let advice = "delete them, or close etcd's client port and pass --port-closed";
         add_blocker(false, &format!("the seal would admit etcd's users ({}): {advice}", users.escape_debug()));
+    }
+    // etcd cannot enable authentication without the user `root`, and it takes a certificate's common name as the user.
+    if shared.config.has_client_cert && !applied_state.is_auth_enabled && !is_port_closed && !has_no_root_cert {
+        let advice = "make sure that no other client has one, and pass --no-root-cert";
+        add_blocker(false, &format!("the seal would admit a certificate with the common name `root`: {advice}"));
     }
     if ignore_clients {
         return blockers;
@@ -206,7 +212,10 @@ fn report(shared: &Shared) -> Value {
         true => etcd_revision.map(|etcd_revision| etcd_revision.saturating_sub(applied_state.revision)),
         false => leader.replicated_revision.map(|revision| applied_state.revision.saturating_sub(revision)),
     };
-    let errors: Vec<String> = leader.task_errors.iter().map(|(task, reason)| format!("{task}: {reason}")).collect();
+    // Many tasks may fail for one reason.
+    let mut seen_reasons = std::collections::BTreeSet::new();
+    let task_errors = leader.task_errors.iter().filter(|(_, reason)| seen_reasons.insert(*reason));
+    let errors: Vec<String> = task_errors.map(|(task, reason)| format!("{task}: {reason}")).collect();
     let LoadProgress { step, bytes, total_bytes } = leader.load_progress;
     let has_switched = matches!(state.phase, Phase::Leading | Phase::Returning);
     json!({

@@ -20,6 +20,7 @@ pub const CALL_TIMEOUT: Nanos = ms(2000);
 /// The etcd user that the mover creates for itself before it enables authentication to lock out other clients (see
 /// `fence::seal`).
 pub const SEAL_USER: &str = "quorate-move";
+pub const CREDENTIALS_ADVICE: &str = "name a user with the role root in `move-user`, and restart the nodes";
 /// The key that the mover reads when it needs only the revision in the response.
 pub const PROBE_KEY: &[u8] = b"quorate-move-probe";
 /// How long a pending call may still take after etcd has elected a new leader.
@@ -35,6 +36,14 @@ pub struct MemberStatus {
     pub db_size: u64,
     pub leader: u64,
     pub is_learner: bool,
+}
+
+impl MemberStatus {
+    pub fn is_too_old(&self) -> bool {
+        let minor_version =
+            self.version.strip_prefix("3.").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
+        minor_version.is_none_or(|minor_version| minor_version < 5)
+    }
 }
 
 /// The numbers of watches and keep-alive streams that other clients have on a member.
@@ -84,6 +93,10 @@ impl CallError {
         let error_texts =
             ["user name is empty", "invalid auth token", "revision of auth store is old", "permission denied"];
         error_texts.iter().any(|text| self.contains(text))
+    }
+
+    fn is_denial(&self) -> bool {
+        ["user name is empty", "authentication failed", "permission denied"].iter().any(|text| self.contains(text))
     }
 
     pub fn is_compacted(&self) -> bool {
@@ -214,8 +227,13 @@ impl Shared {
         request: &Request,
         timeout: Nanos,
     ) -> Result<Response, CallError> {
-        let responses = self.call_many(member, rpc.path, &[&request.encode_to_vec()], timeout).await?;
-        self.decode(member, &responses.concat())
+        match self.call_many(member, rpc.path, &[&request.encode_to_vec()], timeout).await {
+            Err(error) if error.is_denial() => {
+                self.record_denial();
+                Err(CallError { text: format!("{}; {CREDENTIALS_ADVICE}", error.text), ..error })
+            }
+            result => self.decode(member, &result?.concat()),
+        }
     }
 
     /// Logs in to replace `rejected_token`, unless another task has already replaced it. Returns `error` if the mover has no
@@ -229,8 +247,7 @@ impl Shared {
             .filter(|(_, password)| !password.is_empty());
         let Some((name, password)) = seal_user.or_else(|| self.services.user.clone()) else {
             self.token.borrow_mut().clear();
-            let text = format!("{}; name a user with the role root in `move-user`", error.text);
-            return Err(CallError { text, ..error });
+            return Err(error);
         };
         let request = AuthenticateRequest { name, password }.encode_to_vec();
         let result = self.call_once(member, rpc::AUTHENTICATE.path, &[&request], &[], ms(5000)).await;

@@ -108,7 +108,7 @@ pub async fn switch(shared: &Shared, command: MoveCommand) -> Result<Nanos> {
         // Count last, because the wait for the other conditions can be long.
         wait_until_unblocked(shared, MoveCommand::Rehearse).await?;
         let guard = shared.copy_lock.lock(shared).await;
-        let ignores_clients = matches!(command, MoveCommand::Switch { ignore_clients: true, .. });
+        let ignores_clients = matches!(command, MoveCommand::Switch { overrides, .. } if overrides.ignore_clients);
         shared.count_clients(if ignores_clients { 1 } else { CLIENT_SAMPLES_MAX }).await;
         monitor::check_seal(shared).await?;
         drop(guard);

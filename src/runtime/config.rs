@@ -282,7 +282,12 @@ impl Args {
         };
         let (servers, user_file) = (self.move_servers.as_deref().unwrap_or_default(), self.move_user.clone());
         let tls = self.move_tls_ca.clone().map(|ca| (ca, client_cert));
-        let source = quorate_mover::Config::new(self.move_from.as_deref(), servers, tls.is_some())?;
+        let source = quorate_mover::Config::new(
+            self.move_from.as_deref(),
+            servers,
+            tls.is_some(),
+            self.move_tls_cert.is_some(),
+        )?;
         Ok(source.map(|source| MoveConfig { source, user_file, tls }))
     }
 

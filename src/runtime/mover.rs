@@ -15,6 +15,7 @@ use quorate_base::keys::{ConfigError, config_error};
 use quorate_base::{Nanos, host_of};
 use quorate_doors::exchange::MoverChannels;
 use quorate_mover::{Endpoint, IoRequest, LinkId, Mailbox, Mover, Services, Spool};
+use quorate_storage::DiskReservation;
 use quorate_storage::volume::VolumeStats;
 use quorate_tls::{self as tls, Socket, TlsError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -27,6 +28,8 @@ use crate::{LoopWaker, clock, random, threads};
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of bytes read from one connection in a turn.
 const READ_BYTES_MAX: usize = 1 << 20;
+/// A connection with this much unsent output is not read, because each ping would add a response.
+const UNSENT_BYTES_MAX: usize = 32 << 20;
 
 /// The parts of the mover that are created before the node's event loops start.
 pub struct PreparedMover {
@@ -82,8 +85,10 @@ impl PreparedMover {
     ) -> io::Result<()> {
         let run = move || {
             let create_spool = Box::new(move || {
-                Ok(Box::new(LimitedFile { file: TempFile::new(&data_dir)?, volume: volume.clone(), reserved_bytes: 0 })
-                    as Box<dyn Spool>)
+                Ok(Box::new(LimitedFile {
+                    file: TempFile::new(&data_dir)?,
+                    reservation: DiskReservation::new(volume.clone()),
+                }) as Box<dyn Spool>)
             });
             let services = Services { user: self.user.clone(), random, create_spool };
             let mover = Mover::new(self.config.source.clone(), services, self.channels.clone(), self.mailbox.clone());
@@ -122,8 +127,7 @@ impl Spool for TempFile {
 /// A temporary file that counts towards `--disk`.
 struct LimitedFile {
     file: TempFile,
-    volume: Arc<VolumeStats>,
-    reserved_bytes: u64,
+    reservation: DiskReservation,
 }
 
 impl quorate_bolt::Source for LimitedFile {
@@ -139,10 +143,9 @@ impl quorate_bolt::Source for LimitedFile {
 impl Spool for LimitedFile {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         let len = bytes.len() as u64;
-        if len > 0 && !self.volume.try_reserve(len) {
+        if len > 0 && !self.reservation.try_grow(len) {
             return Err(io::Error::other("it does not fit; raise --disk, or defragment the source cluster"));
         }
-        self.reserved_bytes += len;
         TEMP_FILE_BYTES.fetch_add(len, Ordering::Relaxed);
         self.file.append(bytes)
     }
@@ -150,8 +153,7 @@ impl Spool for LimitedFile {
 
 impl Drop for LimitedFile {
     fn drop(&mut self) {
-        self.volume.spill_bytes.fetch_sub(self.reserved_bytes, Ordering::Relaxed);
-        TEMP_FILE_BYTES.fetch_sub(self.reserved_bytes, Ordering::Relaxed);
+        TEMP_FILE_BYTES.fetch_sub(self.reservation.bytes(), Ordering::Relaxed);
     }
 }
 
@@ -241,7 +243,7 @@ impl Driver {
         for (id, link) in &self.links {
             let Some(socket) = &link.socket else { continue };
             let mut flags = PollFlags::empty();
-            flags.set(PollFlags::IN, self.mover.wants_input(*id));
+            flags.set(PollFlags::IN, self.mover.wants_input(*id) && link.output.len() < UNSENT_BYTES_MAX);
             let can_send = !link.output.is_empty() && !socket.is_handshaking();
             flags.set(PollFlags::OUT, socket.has_pending_output() || can_send);
             if !flags.is_empty() {

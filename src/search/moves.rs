@@ -15,7 +15,7 @@ use clients::Client;
 use movers::Movers;
 use oracle::Oracle;
 use quorate_base::{ClusterId, Nanos, Rng};
-use quorate_mover::MoveCommand;
+use quorate_mover::{MoveCommand, Overrides};
 use quorate_realms::kv::move_state::{MoveState, Phase};
 
 use crate::cluster::simulated::SimCluster;
@@ -31,7 +31,7 @@ const TARGET_ID: u128 = 2;
 const FAULT_DURATION: Nanos = Nanos(30_000_000_000);
 const TIMEOUT: Nanos = Nanos(40_000_000_000);
 const SWITCH: MoveCommand =
-    MoveCommand::Switch { ignore_clients: true, is_port_closed: false, pause_max: MoveCommand::PAUSE_MAX };
+    MoveCommand::Switch { overrides: Overrides::IGNORE_CLIENTS, pause_max: MoveCommand::PAUSE_MAX };
 
 #[derive(clap::Args)]
 pub struct Args {

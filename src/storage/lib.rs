@@ -38,4 +38,5 @@ pub use blocking_reads::read_blocking;
 pub use config::{CheckpointConfig, CheckpointLimits};
 pub use convert::{Conversion, ConvertError};
 pub use loader::{LoadError, load};
+pub use spill::DiskReservation;
 pub use stage::{Storage, StorageChannels};

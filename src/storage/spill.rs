@@ -15,30 +15,66 @@ use crate::stage::Context;
 use crate::volume::VolumeStats;
 use crate::{CheckpointConfig, read_blocking};
 
-/// A temporary file that counts towards the limit of the page files.
-struct SpillFile {
-    file: Arc<dyn TempFile>,
+/// The space of a temporary file. It counts towards the limit of the page files until it is dropped.
+pub struct DiskReservation {
     bytes: AtomicU64,
     volume: Arc<VolumeStats>,
+}
+
+impl DiskReservation {
+    pub fn new(volume: Arc<VolumeStats>) -> DiskReservation {
+        DiskReservation { bytes: 0.into(), volume }
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Reserves more space, unless that would exceed `--disk`.
+    pub fn try_grow(&self, bytes: u64) -> bool {
+        let fits = self.volume.fits_pages(self.volume.page_bytes.read() + bytes);
+        if fits {
+            self.bytes.fetch_add(bytes, Ordering::Relaxed);
+            self.volume.spill_bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+        fits
+    }
+
+    fn shrink(&self, bytes: u64) {
+        self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.volume.spill_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+}
+
+impl Drop for DiskReservation {
+    fn drop(&mut self) {
+        self.shrink(self.bytes());
+    }
+}
+
+struct SpillFile {
+    file: Arc<dyn TempFile>,
+    reservation: DiskReservation,
 }
 
 impl CheckpointConfig {
     pub fn create_spill_file(&self) -> Option<Arc<dyn TempFile>> {
         let file = self.reader.as_ref()?.create_temp_file()?;
-        Some(Arc::new(SpillFile { file, bytes: 0.into(), volume: self.volume.clone() }))
+        Some(Arc::new(SpillFile { file, reservation: DiskReservation::new(self.volume.clone()) }))
     }
 }
 
 impl TempFile for SpillFile {
     fn append(&self, bytes: &[u8]) -> Option<u64> {
         let len = bytes.len().next_multiple_of(PAGE) as u64;
-        if !self.volume.fits_pages(self.volume.page_bytes.read() + len) {
+        if !self.reservation.try_grow(len) {
             return None;
         }
-        let offset = self.file.append(bytes)?;
-        self.bytes.fetch_add(len, Ordering::Relaxed);
-        self.volume.spill_bytes.fetch_add(len, Ordering::Relaxed);
-        Some(offset)
+        let offset = self.file.append(bytes);
+        if offset.is_none() {
+            self.reservation.shrink(len);
+        }
+        offset
     }
 
     fn read(&self, offset: u64, len: usize) -> Option<Vec<u8>> {
@@ -47,16 +83,10 @@ impl TempFile for SpillFile {
 
     fn discard(&self, offset: u64, len: usize) -> bool {
         let is_freed = self.file.discard(offset, len);
-        let freed_bytes = if is_freed { len.next_multiple_of(PAGE) as u64 } else { 0 };
-        self.bytes.fetch_sub(freed_bytes, Ordering::Relaxed);
-        self.volume.spill_bytes.fetch_sub(freed_bytes, Ordering::Relaxed);
+        if is_freed {
+            self.reservation.shrink(len.next_multiple_of(PAGE) as u64);
+        }
         is_freed
-    }
-}
-
-impl Drop for SpillFile {
-    fn drop(&mut self) {
-        self.volume.spill_bytes.fetch_sub(*self.bytes.get_mut(), Ordering::Relaxed);
     }
 }
 

@@ -164,11 +164,6 @@ impl VolumeStats {
         Arc::new(volume)
     }
 
-    /// The size in bytes that the state may grow to.
-    pub fn state_max(&self) -> u64 {
-        self.state_limit.read()
-    }
-
     /// When a checkpoint that has time to spare may take its next step. Without pauses, the steps would keep a core busy, and
     /// each request would wait for several of them.
     pub fn next_step_at(&self, now: Nanos, last_step_at: Nanos) -> Nanos {
@@ -183,13 +178,6 @@ impl VolumeStats {
                 <= limit
     }
 
-    /// Adds `bytes` to `spill_bytes`, unless that would exceed `--disk`.
-    pub fn try_reserve(&self, bytes: u64) -> bool {
-        let fits = self.fits_pages(self.page_bytes.read() + bytes);
-        self.spill_bytes.fetch_add(if fits { bytes } else { 0 }, Ordering::Relaxed);
-        fits
-    }
-
     /// Whether the directory has used more than half of its limit. Pages and spill files count before the next measurement.
     pub(crate) fn is_space_short(&self) -> bool {
         let (limit, spill_bytes) = (self.disk_limit.read(), self.spill_bytes.load(Ordering::Relaxed));
@@ -199,7 +187,7 @@ impl VolumeStats {
     /// The size that a checkpoint should keep, with its garbage. The rest of the page files is reserved for receiving a peer's
     /// state or rewriting the whole state.
     pub(crate) fn checkpoint_max(&self) -> u64 {
-        (self.state_max() / 6).saturating_mul(7)
+        (self.state_limit.read() / 6).saturating_mul(7)
     }
 
     /// See `LeafReader::repair`.

@@ -59,6 +59,9 @@ enum Step {
         /// Confirm that only this cluster can reach etcd's client port. Needed if etcd has users.
         #[arg(long)]
         port_closed: bool,
+        /// Confirm that no other client has a certificate with the common name `root`. Needed if etcd uses client certificates.
+        #[arg(long)]
+        no_root_cert: bool,
         #[command(flatten)]
         pause: PauseLimit,
         #[command(flatten)]
@@ -106,9 +109,13 @@ pub fn run(Args { step, nodes }: Args) -> Result<()> {
         Step::Rehearse => {
             run_command(&nodes, "rehearse").map(|result| println!("predicted: no writes for {} ms", result["pause_ms"]))
         }
-        Step::Switch { ignore_clients, port_closed, pause, confirmation } => {
+        Step::Switch { ignore_clients, port_closed, no_root_cert, pause, confirmation } => {
             confirmation.confirm("Fence etcd, and make this cluster the primary?")?;
-            let flags = build_query(&[("ignore-clients", ignore_clients), ("port-closed", port_closed)]);
+            let flags = build_query(&[
+                ("ignore-clients", ignore_clients),
+                ("port-closed", port_closed),
+                ("no-root-cert", no_root_cert),
+            ]);
             let result = run_command(&nodes, &format!("switch?max-pause-ms={}&{flags}", pause.max_pause_ms))?;
             println!("this cluster is the primary; no writes for {} ms", result["pause_ms"]);
             Ok(())

@@ -86,7 +86,7 @@ impl SpaceMonitor {
     pub fn capacity(&self) -> u64 {
         match self.volume.is_memory_full.read() | self.volume.is_out_of_memory.read() {
             _ if self.is_disk_full() => 0,
-            0 => self.volume.state_max().max(2),
+            0 => self.volume.state_limit.read().max(2),
             _ => 1,
         }
     }

@@ -275,6 +275,9 @@ impl Kv {
         if self.move_state != old_state {
             self.store_move_state();
         }
+        if self.move_state.is_diverged() && !old_state.is_diverged() {
+            self.force_watch_resync(effects); // The copy rejects that query, which ends the watches.
+        }
         let out = &mut effects.reply;
         out.clear();
         let start = reply::begin(out);

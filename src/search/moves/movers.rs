@@ -156,7 +156,12 @@ impl Node {
             },
             Arc::new(Mailbox::new(|| {})),
         );
-        let mover = Mover::new(Config { servers }, services, cluster.mover_channels(id)?, mailbox.clone());
+        let mover = Mover::new(
+            Config { servers, has_client_cert: false },
+            services,
+            cluster.mover_channels(id)?,
+            mailbox.clone(),
+        );
         Some(Node { mover, mailbox, deadline: Nanos(0), links: BTreeMap::new() })
     }
 }

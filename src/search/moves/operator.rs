@@ -1,11 +1,12 @@
 //! An operator who makes mistakes (`--mistakes`). Each world is a random sequence of actions, and the checks follow each of them.
 
 use anyhow::{Context, Error, Result, ensure};
-use quorate_mover::MoveCommand;
+use quorate_mover::{MoveCommand, Overrides};
 use quorate_realms::kv::move_state::Phase;
 use quorate_sim::disk::DiskImage;
 use quorate_wire::etcd::{
-    AlarmAction, AlarmRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, EmptyRequest, LeaseId, RangeRequest, rpc,
+    AlarmAction, AlarmRequest, AuthNameRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, EmptyRequest, LeaseId,
+    RangeRequest, rpc,
 };
 
 use super::requests::PASSWORD;
@@ -25,6 +26,8 @@ enum Action {
     AnyStep,
     Restore,
     ReplaceCluster,
+    /// Enables authentication with a password that the movers do not know.
+    LockOut,
     RemoveSeal,
     DisarmAlarms,
     AnonymousWrite,
@@ -68,6 +71,7 @@ pub fn run(world: World<'_>) -> Result<()> {
                 Switch,
                 Switch,
                 SwitchBesideLockHolder,
+                LockOut,
                 AnyStep,
                 Restore,
                 ReplaceCluster,
@@ -83,6 +87,13 @@ pub fn run(world: World<'_>) -> Result<()> {
             .with_context(|| format!("{action:?} in the phase {phase:?}"))?;
     }
     Ok(())
+}
+
+fn add_root(world: &mut World<'_>, password: &str) -> Result<()> {
+    let user = AuthUserAddRequest { name: "root".into(), password: password.into(), ..Default::default() };
+    world.call(SOURCE, rpc::USER_ADD, &user, "")?.map_err(Error::msg)?;
+    let role = AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
+    world.call(SOURCE, rpc::USER_GRANT_ROLE, &role, "")?.map(drop).map_err(Error::msg)
 }
 
 impl Operator<'_> {
@@ -104,10 +115,7 @@ impl Operator<'_> {
         self.replace_disks(empty_source, 1)?;
         let world = &mut self.world;
         if world.rng.chance(0.6) {
-            let user = AuthUserAddRequest { name: "root".into(), password: PASSWORD.into(), ..Default::default() };
-            world.call(SOURCE, rpc::USER_ADD, &user, "")?.map_err(Error::msg)?;
-            let role = AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
-            world.call(SOURCE, rpc::USER_GRANT_ROLE, &role, "")?.map_err(Error::msg)?;
+            add_root(world, PASSWORD)?;
             if world.rng.chance(0.4) {
                 world.call(SOURCE, rpc::AUTH_ENABLE, &EmptyRequest {}, "")?.map_err(Error::msg)?;
             }
@@ -163,6 +171,17 @@ impl Operator<'_> {
                 }
                 self.replace_disks(self.backup.clone(), 0).and_then(|()| self.expect_reaction())
             }
+            Action::LockOut => {
+                self.world.idle(2000)?; // The last seal is removed meanwhile.
+                let token = self.world.log_in_as_operator()?;
+                self.world.call(SOURCE, rpc::AUTH_DISABLE, &EmptyRequest {}, &token)?.map_err(Error::msg)?;
+                _ = self.world.call(SOURCE, rpc::USER_DELETE, &AuthNameRequest { name: "root".into() }, "")?;
+                add_root(&mut self.world, "another")?;
+                self.world.call(SOURCE, rpc::AUTH_ENABLE, &EmptyRequest {}, "")?.map_err(Error::msg)?;
+                self.expect_reaction()?;
+                self.replace_disks(self.backup.clone(), 0)?;
+                self.world.idle(2500).and_then(|()| self.reload())
+            }
             Action::RemoveSeal => {
                 let token = self.world.log_in_as_operator()?;
                 _ = self.world.call(SOURCE, rpc::AUTH_DISABLE, &EmptyRequest {}, &token)?;
@@ -200,8 +219,7 @@ impl Operator<'_> {
         let is_port_closed = self.world.rng.chance(0.5);
         self.has_claimed_closed_port = is_port_closed;
         self.world.execute(MoveCommand::Switch {
-            ignore_clients: false,
-            is_port_closed,
+            overrides: Overrides { is_port_closed, ..Overrides::NONE },
             pause_max: MoveCommand::PAUSE_MAX,
         })
     }

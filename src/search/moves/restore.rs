@@ -3,7 +3,7 @@
 //! source's data again.
 
 use anyhow::{Context, Result, anyhow, ensure};
-use quorate_mover::MoveCommand;
+use quorate_mover::{MoveCommand, Overrides};
 use quorate_realms::kv::move_state::Phase;
 
 use super::{Fault, SOURCE, SWITCH, TARGET, TIMEOUT, World};
@@ -40,7 +40,7 @@ impl World<'_> {
             Outage::NewLeader => vec![Fault::Disconnect, kill_fault(leader)],
             Outage::Restart => (1..=INITIAL_NODES).map(kill_fault).collect(),
             Outage::WithinSwitch => {
-                let command = MoveCommand::Switch { ignore_clients: true, is_port_closed: false, pause_max: TIMEOUT };
+                let command = MoveCommand::Switch { overrides: Overrides::IGNORE_CLIENTS, pause_max: TIMEOUT };
                 self.wait_for("the fence", Some(command), |world| world.move_state().phase == Phase::Fencing)?;
                 self.movers.frozen_node = Some(leader);
                 Vec::new()

@@ -7,6 +7,7 @@ import { request, el, number } from "/dashboard/page.js";
 const OVERRIDES = [
   ["ignore-clients", "Switch although clients may be left on etcd. etcd will reject their reads and writes."],
   ["port-closed", "I have closed etcd’s client port to everything but this cluster."],
+  ["no-root-cert", "No other client of etcd has a certificate with the common name “root”."],
 ];
 /// Milliseconds between two polls of a running step.
 const POLL_INTERVAL_MS = 200;

@@ -88,7 +88,8 @@ func withTLS(t *trip) {
 		"move-tls-ca": files.Authority, "move-tls-cert": files.ClientCert, "move-tls-key": files.ClientKey,
 	})
 	t.follow(lightLoad())
-	t.hand(forth)
+	t.refuse("common name `root`.*no-root-cert", "switch", "--yes")
+	t.hand(forth, "--no-root-cert")
 	time.Sleep(2 * time.Second)
 	t.hand(back)
 	t.end()

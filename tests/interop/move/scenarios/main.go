@@ -58,6 +58,8 @@ func scenarios() []scenario {
 		{name: "detach", limit: usual, run: detach},
 		{name: "import", limit: usual, run: importRunning},
 		{name: "mistakes-restore-following", limit: usual, run: restoreWhileFollowing},
+		{name: "mistakes-locked-out", limit: usual, run: lockedOut},
+		{name: "mistakes-long-key", limit: usual, run: overlongKey},
 		{name: "mistakes-user", limit: usual, run: forgottenUser},
 		{name: "mistakes-seal", limit: usual, run: removedSeal},
 		{name: "mistakes-restore-leading", limit: usual, run: restoreWhileLeading},

@@ -59,6 +59,8 @@ func restoreWhileFollowing(t *trip) {
 		writes int
 		token  string
 	}{{0, ""}, {5, ""}, {0, "other"}} {
+		watch := through.Watch(context.Background(), "quiet", clientv3.WithCreatedNotify())
+		<-watch
 		t.links.Set(rig.Condition{Cut: true})
 		check(t.etcd.Restore(t.site.Path("backup.db"), restore.token))
 		for write := range restore.writes {
@@ -66,6 +68,12 @@ func restoreWhileFollowing(t *trip) {
 		}
 		t.links.Heal()
 		time.Sleep(reaction)
+		select {
+		case response, isOpen := <-watch:
+			expect(!isOpen || response.Canceled, "a copy that differs sends an event")
+		default:
+			expect(false, "a copy that differs keeps a watch open")
+		}
 		for node := range t.quorate.Nodes {
 			client, brief := t.connect(t.quorate.Only(node)), func() context.Context { return rig.Within(200 * time.Millisecond) }
 			expect(errorOf(client.Put(brief(), "old", "")) != nil, "a copy that differs acknowledges a write")
@@ -76,6 +84,27 @@ func restoreWhileFollowing(t *trip) {
 		t.move("start", "--reload")
 		t.expectEqual(must(through.Put(soon(), "lost/1", "")).Header.Revision)
 	}
+}
+
+// lockedOut turns authentication on, although quorate has no user.
+func lockedOut(t *trip) {
+	direct, through := t.followWithBackup()
+	check(rig.EnableAuth(soon(), direct, password))
+	t.expectAlarm("move-user.*--reload")
+	time.Sleep(100 * time.Millisecond) // The followers apply the alarm later.
+	expect(errorOf(through.Get(rig.Within(time.Second), "old", clientv3.WithSerializable())) != nil, "the copy serves what etcd denies")
+}
+
+func overlongKey(t *trip) {
+	direct, through := t.followWithBackup()
+	key := string(bytes.Repeat([]byte("k"), 17000))
+	must(direct.Put(soon(), key, ""))
+	t.expectAlarm("17000 bytes.*--reload")
+	must(direct.Delete(soon(), key))
+	must(direct.Compact(soon(), must(direct.Put(soon(), "later", "")).Header.Revision, clientv3.WithCompactPhysical()))
+	time.Sleep(time.Second) // Only one member is known to have finished.
+	t.move("start", "--reload")
+	t.expectEqual(must(through.Put(soon(), "last", "")).Header.Revision)
 }
 
 func forgottenUser(t *trip) {
