@@ -152,6 +152,9 @@ struct Executor {
 
 /// Runs a stage group on this thread until it finishes.
 pub fn run<S: StageGroup>(setup: LoopSetup, stage_group: S) -> io::Result<S> {
+    if setup.dir.as_ref().is_some_and(|dir| !dir.uses_direct_io()) {
+        return Err(io::Error::other("the runtime glommio needs O_DIRECT; choose io_uring or epoll"));
+    }
     let builder = LocalExecutorBuilder::new(Placement::Unbound).io_memory(IO_MEMORY_BYTES);
     let executor = builder.make().map_err(|e| io::Error::other(e.to_string()))?;
     executor.run(run_loop(setup, stage_group))

@@ -176,7 +176,7 @@ fn a_member_joins_is_promoted_and_leaves() {
 
     cluster.set_step("letting node 4 join");
     let mut server = Server::new(&cluster.dir.join("node-4"));
-    let peer = server.listen("peer").address("peer").to_string();
+    let peer = format!("localhost:{}", server.listen("peer").address("peer").port());
     let members: Vec<String> =
         peers.iter().map(|m| format!("{}={}", m["id"], m["address"].as_str().unwrap())).collect();
     let members = format!("{},4={peer}", members.join(","));

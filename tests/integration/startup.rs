@@ -192,6 +192,14 @@ fn a_filtered_io_uring_is_distinguished_from_an_old_kernel() {
 }
 
 #[test]
+#[cfg(feature = "glommio")]
+fn glommio_refuses_buffered_io() {
+    let tmp = temp_dir();
+    let mut command = serve_command(&tmp.join("data"), &["--runtime", "glommio"]);
+    assert_contains(&expect_exit(1, command.env("QUORATE_BUFFERED_IO", "1")), &["needs O_DIRECT"]);
+}
+
+#[test]
 #[ignore = "needs root"]
 fn a_file_system_without_direct_writes_is_reported() {
     let tmp = temp_dir();
