@@ -59,11 +59,16 @@ fn project() -> tempfile::TempDir {
     let results_dir = scratch_dir.path().join("results");
     write_series(&results_dir.join("1-old"), &json!({}));
     write_series(&results_dir.join("2-new"), &json!({ "commit": "c0ffee", "etcd": { "version": "3.7" } }));
+    let workloads = ["500000", "2000000"].map(|keys| json!({ "name": keys, "what": "writes" }));
+    write(
+        &results_dir.join("3-state/series.json"),
+        json!({ "title": "T", "command": "c", "systems": ["quorate"], "workloads": workloads }),
+    );
     write(&results_dir.join("3-state/env.json"), env());
-    for (gb, rate, commit) in [(0.5, 4321, "aaa111"), (2.0, 1234, "bbb222")] {
-        let full_load = json!({ "ops_per_s": rate, "max_gap_ms": 5, "secs": 10 });
-        let cell = json!({ "system": "quorate-3", "size_gb": gb, "commit": commit, "full": full_load });
-        write(&results_dir.join(format!("3-state/{gb}.cell.json")), cell);
+    write(&results_dir.join("3-state/versions.json"), json!({ "commit": "aaa111" }));
+    for (keys, rate) in [(500_000, 4321), (2_000_000, 1234)] {
+        let result = json!({ "plan": { "keys": keys, "value_size": 1000 }, "ops_per_s": rate, "max_gap_ms": 5 });
+        write(&results_dir.join(format!("3-state/runs/{keys}/quorate/1/result.json")), result);
     }
     let output = report(scratch_dir.path(), &["--site", "site"]);
     assert!(output.status.success(), "{output:?}");
@@ -103,7 +108,7 @@ fn charts_show_the_figures_of_the_raw_files() {
     );
 
     let state_page = page(project.path(), "state");
-    assert!(state_page.contains("<td>0.5</td><td>10</td><td>4,321</td><td>aaa111</td>"), "{state_page}");
+    assert!(state_page.contains("<td>0.5</td><td>4,321</td>"), "{state_page}");
 }
 
 #[test]
@@ -127,7 +132,7 @@ fn charts_name_their_commit_and_machine() {
     let project = project();
     for name in PAGES {
         for chart in charts(&page(project.path(), name)) {
-            let origins = ["1-old, commit not recorded.", "2-new, commit c0ffee.", "3-state, commits aaa111, bbb222."];
+            let origins = ["1-old, commit not recorded.", "2-new, commit c0ffee.", "3-state, commit aaa111."];
             assert!(origins.iter().any(|origin| chart.contains(origin)), "{chart}");
             assert!(chart.contains("Machine: 4 cores of Testium"), "{chart}");
         }
@@ -180,6 +185,6 @@ fn usage_errors_are_explained() {
     let project = project();
     assert_output(&report(project.path(), &["--site", "results"]), 2, &["name another folder"]);
     assert_output(&report(project.path(), &["--site", "out", "nothing"]), 2, &["has no results to draw"]);
-    write(&project.path().join("results/3-state/9.cell.json"), "{");
-    assert_output(&report(project.path(), &["--site", "site"]), 4, &["9.cell.json is corrupt"]);
+    write(&project.path().join("results/3-state/runs/500000/quorate/1/result.json"), "{");
+    assert_output(&report(project.path(), &["--site", "site"]), 4, &["result.json is corrupt"]);
 }

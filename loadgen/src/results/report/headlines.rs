@@ -20,7 +20,7 @@ pub struct Headlines {
     rows: Vec<Row>,
 }
 
-/// One metric of one workload, for the first two systems of a folder: quorate and its rival.
+/// One metric of one workload, for quorate and for the first other system that has run it.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Row {
@@ -55,7 +55,7 @@ impl Headlines {
             let folder = folders.iter().find(|folder| folder.path.ends_with(&row.folder));
             let folder =
                 folder.with_context(|| format!("headlines.json names {}, which does not exist", row.folder))?;
-            let (quorate_median, rival_median) = (row.median(folder, 0)?, row.median(folder, 1)?);
+            let (quorate_median, rival_median) = (row.median(folder, true)?, row.median(folder, false)?);
             let link = format!("results/{}/README.md#{}", row.folder, row.workload);
             writeln!(text, "| [{}]({link}) | {quorate_median} | {rival_median} | {} |", row.description, row.rival)?;
             machines.insert(describe_hardware(&folder.env));
@@ -68,10 +68,11 @@ impl Headlines {
 }
 
 impl Row {
-    /// Formats one system's median over all rounds. `system` is an index into the folder's list of systems.
-    fn median(&self, folder: &ResultsFolder, system: usize) -> Result<String> {
-        let cell = folder.series.systems.get(system).and_then(|system| folder.cell(&self.workload, system));
-        let summary = cell.and_then(|cell| Summary::from_values(&cell.metric_values(&self.metric)));
+    /// Formats the median over all rounds, of quorate or of its rival.
+    fn median(&self, folder: &ResultsFolder, is_quorate: bool) -> Result<String> {
+        let mut systems = folder.series.systems.iter().filter(|system| system.starts_with("quorate") == is_quorate);
+        let summary = systems
+            .find_map(|system| Summary::from_values(&folder.cell(&self.workload, system)?.metric_values(&self.metric)));
         let summary = summary.with_context(|| {
             let Row { folder, metric, workload, .. } = self;
             format!("{folder} has no `{metric}` of `{workload}` for two systems; correct headlines.json")

@@ -1,11 +1,10 @@
 //! Generates the static site, which consists of pages with inline SVG charts and copies of their raw files. It uses no scripts or
-//! external resources. The modules `runs` and `state` build the charts, `figure` adds titles and notes, and `html` arranges the
+//! external resources. The module `runs` builds the charts, `figure` adds titles and notes, and `html` arranges the
 //! charts in pages.
 
 mod figure;
 mod html;
 mod runs;
-mod state;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -85,10 +84,7 @@ pub fn generate(dir: &Path, out: &Path) -> Result<ReportFiles> {
             let mut folder = ResultsFolder::read(&path)?;
             output.read_errors.append(&mut folder.read_errors);
             let section = Section::from_folder(&folder);
-            copy_raw_files(&section, |file| folder.file_path(file), out, &mut output)?;
-            sections.push(section);
-        } else if let Some(section) = state::section(&path, &mut output.read_errors) {
-            copy_raw_files(&section, |file| path.join(file), out, &mut output)?;
+            copy_raw_files(&section, &folder, out, &mut output)?;
             sections.push(section);
         }
     }
@@ -102,21 +98,15 @@ pub fn generate(dir: &Path, out: &Path) -> Result<ReportFiles> {
     Ok(output)
 }
 
-/// Adds copies of the raw files that a section links to. `locate` maps a file's path within the results folder to its path on
-/// disk.
-fn copy_raw_files(
-    section: &Section,
-    locate: impl Fn(&str) -> PathBuf,
-    out: &Path,
-    output: &mut ReportFiles,
-) -> Result<()> {
+/// Adds copies of the raw files that a section links to.
+fn copy_raw_files(section: &Section, folder: &ResultsFolder, out: &Path, output: &mut ReportFiles) -> Result<()> {
     if section.figures.is_empty() {
         return Ok(());
     }
     let rows = section.figures.iter().flat_map(|figure| &figure.rows);
     let chart_files: BTreeSet<&str> = rows.flat_map(|row| &row.files).map(|(_, file)| file.as_str()).collect();
     let metadata = section.metadata_files().map(|file| (file, section.path.join(file)));
-    for (file, source) in chart_files.into_iter().map(|file| (file, locate(file))).chain(metadata) {
+    for (file, source) in chart_files.into_iter().map(|file| (file, folder.file_path(file))).chain(metadata) {
         let bytes = fs::read(&source).with_context(|| format!("cannot read {}", source.display()))?;
         output.files.push((out.join(html::raw_path(section, file)), bytes));
     }

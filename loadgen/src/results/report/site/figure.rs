@@ -28,16 +28,13 @@ const QUORATE_COLOURS: [&str; 4] = ["#2f81f7", "#2da44e", "#7d8590", "#17a2b8"];
 const PEER_COLOURS: [(&str, &str); 3] = [("zookeeper", "#b660cd"), ("etcd", "#d9730d"), ("consul", "#e5487a")];
 const OTHER_COLOURS: [&str; 5] = ["#7d8590", "#b08800", "#17a2b8", "#c4704f", "#6a9f1f"];
 
-/// The one-letter warning flags and their meanings. `e` and `n` occur only in the charts of `Topic::State`, and the others come
-/// from `tables::cell_flags`.
-const FLAGS: [(char, &str); 7] = [
+/// The one-letter warning flags and their meanings. They come from `tables::cell_flags`.
+const FLAGS: [(char, &str); 5] = [
     ('c', "the client was the bottleneck"),
     ('!', "the client was late or had no CPU to spare"),
     ('p', "a run is incomplete"),
     ('b', "the system fell behind the requested rate"),
     ('x', "a history failed its check"),
-    ('e', "some writes failed"),
-    ('n', "other processes took CPU time"),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,14 +125,10 @@ fn draw_paragraph(text: &str, class: &str, (line_chars, line_height): (usize, f6
 }
 
 /// Describes the folder, commit and machine that a chart's data comes from. Missing details appear as "not recorded".
-pub fn provenance(folder: &str, commits: &[&str], env: &Value) -> String {
-    let commit = match commits {
-        [] => "commit not recorded".into(),
-        [commit] => format!("commit {commit}"),
-        commits => format!("commits {}", commits.join(", ")),
-    };
+pub fn provenance(folder: &str, commit: Option<&str>, env: &Value) -> String {
+    let commit = commit.unwrap_or("not recorded");
     let machine = if env["cpu"].is_object() { tables::describe_hardware(env) } else { "not recorded".into() };
-    format!("Data: {folder}, {commit}. Machine: {machine}.")
+    format!("Data: {folder}, commit {commit}. Machine: {machine}.")
 }
 
 /// Returns `name`, followed by the warning flags in brackets if there are any.

@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 use super::figure::{self, DotRow, Figure, Row, Topic};
-use crate::results::report::axis::Scale;
+use crate::results::report::axis::{Scale, format_short};
 use crate::results::report::folder::{Cell, ResultsFolder, Run, Summary, Workload};
 use crate::results::report::plot::{self, Line, LineStyle};
 use crate::results::report::tables::{self, format_number};
@@ -15,8 +15,8 @@ const SWEEP_KEY_FIELDS: [&str; 9] =
     ["target", "reads", "read_mode", "value_size", "writes", "dist", "batch", "watchers", "authenticated"];
 
 pub fn figures(folder: &ResultsFolder, name: &str) -> Vec<Figure> {
-    let commits: Vec<&str> = folder.versions["commit"].as_str().into_iter().collect();
-    let chart_builder = ChartBuilder { folder, provenance: figure::provenance(name, &commits, &folder.env) };
+    let chart_builder =
+        ChartBuilder { folder, provenance: figure::provenance(name, folder.versions["commit"].as_str(), &folder.env) };
     let rows: Vec<WorkloadRuns> =
         folder.series.workloads.iter().filter_map(|workload| WorkloadRuns::new(folder, workload)).collect();
     let mut figures = Vec::new();
@@ -27,7 +27,16 @@ pub fn figures(folder: &ResultsFolder, name: &str) -> Vec<Figure> {
         figures.extend(chart_builder.failover_chart(row));
         figures.extend(chart_builder.ladder_chart(row));
     }
-    figures.extend(sweeps(&rows).iter().filter_map(|sweep| chart_builder.throughput_chart(sweep)));
+    figures.extend(sweeps(&rows, "conns").iter().filter_map(|sweep| chart_builder.throughput_chart(sweep)));
+    let has_equal_clients = |sweep: &&Vec<&WorkloadRuns>| {
+        sweep.iter().all(|row| ["conns", "depth"].iter().all(|field| row.plan(field) == sweep[0].plan(field)))
+    };
+    for sweep in
+        sweeps(&rows, "keys").iter().filter(has_equal_clients).filter(|sweep| sweep[0].plan_number("reads") == 0.0)
+    {
+        figures.extend(chart_builder.state_chart(sweep, "Throughput", "ops_per_s", "writes a second"));
+        figures.extend(chart_builder.state_chart(sweep, "Longest pause", "max_gap_ms", "ms without a write"));
+    }
     figures
 }
 
@@ -75,24 +84,24 @@ fn median_step(runs: &[&Run], fraction: f64) -> Option<(f64, f64)> {
     Some((median("ops_per_s")?, median("p99_us")? / 1e3))
 }
 
-/// Groups the closed-loop workloads into sweeps: sets of workloads that have the same kind of load but different connection
-/// counts. Each sweep is sorted by that count.
-fn sweeps<'a>(rows: &'a [WorkloadRuns<'a>]) -> Vec<Vec<&'a WorkloadRuns<'a>>> {
+/// Groups the closed-loop workloads into sweeps: sets of workloads that have the same kind of load but differ in the plan field
+/// `axis`. Each sweep is sorted by that field.
+fn sweeps<'a>(rows: &'a [WorkloadRuns<'a>], axis: &str) -> Vec<Vec<&'a WorkloadRuns<'a>>> {
     let mut sweeps: Vec<Vec<&WorkloadRuns>> = Vec::new();
     let is_plain =
         |row: &&WorkloadRuns| row.plan("job").is_null() && row.plan("fault").is_null() && !row.is_open_loop();
-    for row in rows.iter().filter(is_plain).filter(|row| row.plan_number("conns") > 0.0) {
+    for row in rows.iter().filter(is_plain).filter(|row| row.plan_number(axis) > 0.0) {
         match sweeps
             .iter_mut()
             .find(|sweep| SWEEP_KEY_FIELDS.iter().all(|field| sweep[0].plan(field) == row.plan(field)))
         {
-            Some(sweep) if sweep.iter().any(|other| other.plan("conns") == row.plan("conns")) => {}
+            Some(sweep) if sweep.iter().any(|other| other.plan(axis) == row.plan(axis)) => {}
             Some(sweep) => sweep.push(row),
             None => sweeps.push(vec![row]),
         }
     }
     sweeps.retain(|sweep| sweep.len() > 1);
-    sweeps.iter_mut().for_each(|sweep| sweep.sort_by(|a, b| a.plan_number("conns").total_cmp(&b.plan_number("conns"))));
+    sweeps.iter_mut().for_each(|sweep| sweep.sort_by(|a, b| a.plan_number(axis).total_cmp(&b.plan_number(axis))));
     sweeps
 }
 
@@ -217,36 +226,68 @@ impl ChartBuilder<'_> {
         })
     }
 
-    fn throughput_chart(&self, sweep: &[&WorkloadRuns]) -> Option<Figure> {
-        let is_pipelined = sweep.iter().any(|row| row.plan_number("depth") > 1.0);
-        let tick_label = |row: &WorkloadRuns| {
-            let (conns, depth) = (format_number(row.plan_number("conns")), format_number(row.plan_number("depth")));
-            if is_pipelined { format!("{conns}×{depth}") } else { conns }
-        };
+    /// Returns the lines, the table rows and the warning flags of one metric. `tick` gives a workload's position and label.
+    fn sweep_lines(
+        &self,
+        sweep: &[&WorkloadRuns],
+        metric: &str,
+        tick: impl Fn(&WorkloadRuns) -> (f64, String),
+    ) -> (Vec<Line>, Vec<Row>, String) {
         let (mut lines, mut rows, mut flags) = (Vec::new(), Vec::new(), String::new());
         for system in &self.folder.series.systems {
             let (colour, line_style) = self.style(system);
             let (mut points, mut system_flags) = (Vec::new(), String::new());
             for row in sweep {
                 let Some(cell) = row.cells.iter().find(|cell| &cell.system == system) else { continue };
-                let Some(rate) = Summary::from_values(&cell.metric_values("ops_per_s")) else { continue };
-                let conns = row.plan_number("conns");
-                points.push((conns, rate.median));
-                let range = vec![(conns, rate.min), (conns, rate.max)];
+                let Some(summary) = Summary::from_values(&cell.metric_values(metric)) else { continue };
+                let (x, label) = tick(row);
+                points.push((x, summary.median));
+                let range = vec![(x, summary.min), (x, summary.max)];
                 lines.push(Line { name: String::new(), colour, points: range, line_style: LineStyle::Faint });
                 system_flags += &tables::cell_flags(cell);
-                let cells = vec![
-                    figure::with_flags(system, &tables::cell_flags(cell)),
-                    tick_label(row),
-                    format_number(rate.median),
-                ];
+                let cells =
+                    vec![figure::with_flags(system, &tables::cell_flags(cell)), label, format_number(summary.median)];
                 rows.push(Row { cells, files: result_files(cell) });
             }
             if !points.is_empty() {
+                let line_style = if points.len() == 1 { LineStyle::Points } else { line_style };
                 lines.push(Line { name: self.system_label(system, &system_flags), colour, points, line_style });
             }
             flags += &system_flags;
         }
+        (lines, rows, flags)
+    }
+
+    fn state_chart(&self, sweep: &[&WorkloadRuns], name: &str, metric: &str, unit: &'static str) -> Option<Figure> {
+        let tick = |row: &WorkloadRuns| {
+            let size_gb = row.plan_number("keys") * row.plan_number("value_size") / 1e9;
+            (size_gb, format_short(size_gb))
+        };
+        let (lines, rows, flags) = self.sweep_lines(sweep, metric, tick);
+        let ticks = sweep.iter().map(|row| tick(row)).collect();
+        Some(Figure {
+            topic: Topic::State,
+            title: format!("{name} over the size of the state"),
+            is_representative: metric == "ops_per_s",
+            drawing: figure::draw_curves("state, GB", ticks, (unit, Scale::Log), lines)?,
+            notes: vec![
+                "Dots: medians at full load. A short run may end before the first snapshot.".into(),
+                figure::flag_legend(&flags),
+                self.provenance.clone(),
+            ],
+            columns: vec!["system", "GB", unit],
+            rows,
+        })
+    }
+
+    fn throughput_chart(&self, sweep: &[&WorkloadRuns]) -> Option<Figure> {
+        let is_pipelined = sweep.iter().any(|row| row.plan_number("depth") > 1.0);
+        let tick_label = |row: &WorkloadRuns| {
+            let (conns, depth) = (format_number(row.plan_number("conns")), format_number(row.plan_number("depth")));
+            if is_pipelined { format!("{conns}×{depth}") } else { conns }
+        };
+        let (lines, rows, flags) =
+            self.sweep_lines(sweep, "ops_per_s", |row| (row.plan_number("conns"), tick_label(row)));
         let (first_row, read_percent) = (sweep[0], sweep[0].plan_number("reads"));
         let mut description = match read_percent {
             100.0 => format!("{} reads", first_row.plan("read_mode").as_str().unwrap_or("plain")),
