@@ -37,8 +37,12 @@ pub fn make_checkpoint(leader: &Node, node: &Node) {
     wait_until("the checkpoint is complete", || node.status()["snapshot"].as_u64() >= index);
 }
 
+/// Uses the command, because a debug build may take longer to begin a backup than `Node::admin` waits.
 fn backup_size_bytes(node: &Node) -> usize {
-    node.admin("GET /snapshot").expect("a backup").body.len()
+    let dir = temp_dir();
+    let file = dir.join("backup");
+    run_ok(&mut quorate(&["snapshot", "save", "--stale", path_str(&file), "--admin", &node.admin_address()]));
+    fs::metadata(file).unwrap().len() as usize
 }
 
 /// Damages a leaf that the first checkpoint wrote and that all later checkpoints share.
@@ -160,4 +164,21 @@ fn member_fetches_damaged_leaf_and_delta_from_a_peer() {
     assert!(received_bytes < 50 << 20, "twenty values and the history took {received_bytes} bytes");
     check_values(&mut connect(follower), 20);
     cluster.assert_equal_states();
+}
+
+#[test]
+#[ignore = "slow: waits for 35 s"]
+fn a_backup_waits_for_a_slow_node() {
+    let dir = temp_dir();
+    let mut server = Server::new(&dir.join("node"));
+    server.start();
+    let signal = |name| run_ok(std::process::Command::new("kill").args([name, &server.pid.to_string()]));
+    signal("-STOP");
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            std::thread::sleep(std::time::Duration::from_secs(35));
+            signal("-CONT");
+        });
+        assert!(backup_size_bytes(&server) > 0);
+    });
 }

@@ -14,9 +14,7 @@ use crate::tools::http::{self, AdminEndpoint};
 use crate::tools::nodes::{self, AdminTargets};
 use crate::tools::private_file;
 
-/// The timeout for each read during the download.
-const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a node may take to write and verify its snapshot.
+/// How long a node may take to write its snapshot, or to send the next bytes. It reads its whole state before it sends the first.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Returns the name under which the output file `path` is written until it is complete. Fails if `path` exists.
@@ -91,7 +89,7 @@ fn fetch(endpoint: &AdminEndpoint, temp_path: &Path) -> Result<()> {
     let source = endpoint.address;
     let read_error = |e: std::io::Error| anyhow!("{source} stopped sending: {e}; try again");
     let error_context = || format!("cannot write {}", temp_path.display());
-    let result = http::open(endpoint, "GET", "/snapshot", READ_TIMEOUT);
+    let result = http::open(endpoint, "GET", "/snapshot", SNAPSHOT_TIMEOUT);
     let (code, mut body) = result.map_err(|e| nodes::unreachable_error(source, &e))?;
     if code != 200 {
         let mut text = String::new();
