@@ -6,7 +6,9 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use quorate_client::Client;
-use testkit::{Cluster, Node, Server, assert_contains, path_str, quorate, run, run_ok, temp_dir, wait_until};
+use testkit::{
+    Cluster, Node, Server, Signal, assert_contains, path_str, quorate, run, run_ok, signal, temp_dir, wait_until,
+};
 
 /// The number of keys. Their values of 512 KiB together slightly exceed `CheckpointLimits::large_state_bytes`.
 const KEYS: u32 = 560;
@@ -172,12 +174,11 @@ fn a_backup_waits_for_a_slow_node() {
     let dir = temp_dir();
     let mut server = Server::new(&dir.join("node"));
     server.start();
-    let signal = |name| run_ok(std::process::Command::new("kill").args([name, &server.pid.to_string()]));
-    signal("-STOP");
+    signal(server.pid, Signal::STOP);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             std::thread::sleep(std::time::Duration::from_secs(35));
-            signal("-CONT");
+            signal(server.pid, Signal::CONT);
         });
         assert!(backup_size_bytes(&server) > 0);
     });
