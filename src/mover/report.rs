@@ -44,6 +44,22 @@ pub fn alarms(shared: &Shared) -> Vec<String> {
     shared.leader.borrow().foreign_alarms.iter().map(describe).collect()
 }
 
+/// Returns the reason why a handover must wait for a verification, if there is one.
+pub fn pending_verification(shared: &Shared) -> Option<&'static str> {
+    match verification::last_result(shared) {
+        None => Some("the data of both systems has not been verified yet"),
+        Some(verification)
+            if shared.wall_ms.get().abs_diff(verification.wall_ms) > 2 * verification::interval_ms(shared) =>
+        {
+            Some("the last verification is too old")
+        }
+        Some(_) if verification::is_missing(shared) => {
+            Some("the data has not been verified since the last reconnect to etcd")
+        }
+        Some(_) => None,
+    }
+}
+
 /// Returns the reasons why a switch, a rehearsal or a rollback cannot begin.
 pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
     let (state, applied_state, mut blockers) = (shared.move_state(), shared.applied(), Vec::new());
@@ -52,20 +68,10 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
         add_blocker(false, &format!("rollback is no longer possible: {reason}. Use `quorate export etcd` to return"));
         return blockers;
     }
-    match &verification::last_result(shared) {
-        None => add_blocker(true, "the data of both systems has not been verified yet"),
-        Some(Verification { failure: Some(reason), .. }) => {
-            add_blocker(false, &format!("verification has failed: {reason}. Run `quorate move start --reload`"))
-        }
-        Some(verification)
-            if shared.wall_ms.get().abs_diff(verification.wall_ms) > 2 * verification::interval_ms(shared) =>
-        {
-            add_blocker(true, "the last verification is too old")
-        }
-        Some(_) if verification::is_missing(shared) => {
-            add_blocker(true, "the data has not been verified since the last reconnect to etcd")
-        }
-        Some(_) => {}
+    if let Some(Verification { failure: Some(reason), .. }) = verification::last_result(shared) {
+        add_blocker(false, &format!("verification has failed: {reason}. Run `quorate move start --reload`"));
+    } else if let Some(reason) = pending_verification(shared) {
+        add_blocker(true, reason);
     }
     match (shared.best_member(), lag(shared)) {
         (Err(error), _) => add_blocker(true, &error.to_string()),

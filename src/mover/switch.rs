@@ -32,7 +32,11 @@ async fn timed_step<T>(shared: &Shared, name: &str, task: impl Future<Output = R
 async fn wait_until_unblocked(shared: &Shared, command: MoveCommand) -> Result<()> {
     let deadline = shared.now().plus(PREPARATION_TIMEOUT);
     loop {
-        let blockers = report::find_blockers(shared, command);
+        let mut blockers = report::find_blockers(shared, command);
+        // A verification cannot begin while etcd lags behind a compaction. A rollback must then hold the writes first.
+        if shared.leader.borrow().replicated_revision.is_some() && !shared.leader.borrow().is_verifying {
+            blockers.retain(|blocker| Some(&*blocker.text) != report::pending_verification(shared));
+        }
         if blockers.is_empty() {
             return Ok(());
         }
@@ -44,18 +48,27 @@ async fn wait_until_unblocked(shared: &Shared, command: MoveCommand) -> Result<(
     }
 }
 
-/// Holds writes for `hold_time` at a time, until etcd catches up within one such pause. Returns the start of that pause, which
-/// has not ended yet.
+/// Holds writes for `hold_time` at a time, until etcd is verified and catches up within one such pause. Returns the start of that
+/// pause, which has not ended yet.
 async fn hold_until_caught_up(shared: &Shared, hold_time: Nanos) -> Result<Nanos> {
     let replicated_revision =
         || shared.leader.borrow().replicated_revision.unwrap_or(shared.move_state().replicated_revision);
-    let mut first_pause = None;
+    let (mut first_pause, mut caught_up_at) = (None, None);
     loop {
         wait_until_unblocked(shared, MoveCommand::BACK).await?;
         let (start, start_revision) = (shared.now(), replicated_revision());
         let revision = shared.commit(&MoveOp::Return).await?.revision;
         shared.wait_until(|| replicated_revision() >= revision || shared.is_past(start.plus(hold_time))).await;
-        let backlog @ 1.. = revision.saturating_sub(replicated_revision()) else { return Ok(start) };
+        let backlog @ 1.. = revision.saturating_sub(replicated_revision()) else {
+            let Some(reason) = report::pending_verification(shared) else { return Ok(start) };
+            abort(shared).await?;
+            if start.since(*caught_up_at.get_or_insert(start)) > PREPARATION_TIMEOUT {
+                return Err(Error::Blocked(vec![reason.into()]));
+            }
+            first_pause = None;
+            shared.sleep(ms(100)).await;
+            continue;
+        };
         abort(shared).await?;
         let (first_start, first_backlog) = *first_pause.get_or_insert_with(|| {
             let millis = hold_time.as_millis();

@@ -80,6 +80,30 @@ func compacting(t *trip) {
 	expect(status.Compacted > 1, "quorate has not copied a compaction: %s", status.Text)
 }
 
+// lagging returns after a reconnect, while etcd is behind quorate's compactions. No hashes can be compared until it has caught up.
+func lagging(t *trip) {
+	t.startBoth()
+	t.start()
+	t.hand(forth)
+	client := t.connect(t.quorate.Access)
+	writing, stop := context.WithCancel(context.Background())
+	defer stop()
+	t.links.Set(rig.Condition{Cut: true})
+	go func() {
+		for writing.Err() == nil {
+			if response, err := client.Put(writing, "key", ""); err == nil && response.Header.Revision%200 == 0 {
+				client.Compact(writing, response.Header.Revision-1)
+			}
+		}
+	}()
+	time.Sleep(time.Second)
+	t.links.Set(rig.Condition{Delay: 2 * time.Millisecond})
+	t.hand(back)
+	stop()
+	time.Sleep(time.Second)
+	t.expectEqual(must(client.Put(soon(), "last", "")).Header.Revision)
+}
+
 // withTLS moves a cluster that demands client certificates.
 func withTLS(t *trip) {
 	files := must(rig.NewCertificates(t.site))

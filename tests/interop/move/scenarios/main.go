@@ -51,6 +51,7 @@ func scenarios() []scenario {
 		{name: "kills-back", limit: usual, run: killsDuringBack},
 		{name: "behind", limit: usual, run: behind},
 		{name: "compacting", limit: usual, run: compacting},
+		{name: "lagging", limit: usual, run: lagging},
 		{name: "users", limit: usual, run: users},
 		{name: "tls", limit: usual, run: withTLS},
 		{name: "large", limit: usual, run: large},
