@@ -89,14 +89,17 @@ func lagging(t *trip) {
 	writing, stop := context.WithCancel(context.Background())
 	defer stop()
 	t.links.Set(rig.Condition{Cut: true})
-	go func() {
-		for writing.Err() == nil {
-			if response, err := client.Put(writing, "key", ""); err == nil && response.Header.Revision%200 == 0 {
-				client.Compact(writing, response.Header.Revision-1)
+	ticks := time.Tick(500 * time.Microsecond)
+	for range 16 {
+		go func() {
+			for ; writing.Err() == nil; <-ticks {
+				if response, err := client.Put(writing, "key", ""); err == nil && response.Header.Revision%500 == 0 {
+					client.Compact(writing, response.Header.Revision-1)
+				}
 			}
-		}
-	}()
-	time.Sleep(time.Second)
+		}()
+	}
+	time.Sleep(3 * time.Second)
 	t.links.Set(rig.Condition{Delay: 2 * time.Millisecond})
 	t.hand(back)
 	stop()
