@@ -2,7 +2,7 @@
 //! then accepts other writes until its revision exceeds the target's. A switch must not succeed until the target has loaded the
 //! source's data again.
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 use quorate_mover::{MoveCommand, Overrides};
 use quorate_realms::kv::move_state::Phase;
 
@@ -79,7 +79,11 @@ impl World<'_> {
     fn put_on_source(&mut self, key: &str) -> Result<()> {
         self.wait_for("a leader of the source cluster", None, |world| world.clusters[SOURCE].leader().is_some())?;
         self.idle(200)?;
-        self.put(SOURCE, key, "")?.map_err(|error| anyhow!("the source cluster rejects the key `{key}`: {error}"))
+        let result = self.put(SOURCE, key, "")?;
+        // A write may time out and still take effect, for example if its node catches up by a snapshot.
+        let has_key = self.clusters[SOURCE].newest_state().kv().read_view().record(key.as_bytes()).is_some();
+        ensure!(has_key, "the source cluster rejects the key `{key}`: {result:?}");
+        Ok(())
     }
 }
 
