@@ -60,8 +60,17 @@ pub async fn run(shared: &Shared) {
             && !has_same_users(shared, member).await?
             && shared.move_state().phase == Phase::Following
         {
-            load::copy_users(shared, member).await?;
+            let result = load::copy_users(shared, member).await;
+            match &result {
+                Err(Error::Call(error)) if error.is_denial() => shared.record_denial(),
+                Err(error @ (Error::Spool(_) | Error::UsersTooLarge { .. })) => {
+                    shared.report_surprise(format!("etcd's users have changed, and cannot be copied: {error}")).await?
+                }
+                _ => {}
+            }
+            result?;
         }
+        shared.leader.borrow_mut().findings.denials = None;
         Ok(())
     });
     or(or(watch_task, lag_task), or(or(lease_task, compaction_task), or(user_task, reopen_source(shared)))).await;

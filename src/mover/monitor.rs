@@ -24,8 +24,8 @@ pub struct Findings {
     /// When each fact was last confirmed, by its name in the status report.
     pub checked_at: BTreeMap<&'static str, Nanos>,
     started_at: Option<Nanos>,
-    /// The times of the first and the last denied call since the mover has read etcd's revision.
-    denials: Option<(Nanos, Nanos)>,
+    /// The times of the first and the last denied call since the copy's users were known to be current.
+    pub denials: Option<(Nanos, Nanos)>,
     /// etcd's users while its authentication is off. The seal would admit them.
     pub users: Vec<String>,
     /// The revision of etcd's users and roles under the seal.
@@ -99,7 +99,6 @@ async fn check_revision(shared: &Shared) -> Result<()> {
         result => result?,
     };
     shared.confirm("revision");
-    shared.leader.borrow_mut().findings.denials = None;
     if revision < known_revision {
         let reason =
             format!("etcd went back from revision {known_revision} to {revision}: it has lost data or was restored");

@@ -95,7 +95,7 @@ impl CallError {
         error_texts.iter().any(|text| self.contains(text))
     }
 
-    fn is_denial(&self) -> bool {
+    pub fn is_denial(&self) -> bool {
         ["user name is empty", "authentication failed", "permission denied"].iter().any(|text| self.contains(text))
     }
 

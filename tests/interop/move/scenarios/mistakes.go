@@ -95,6 +95,22 @@ func lockedOut(t *trip) {
 	expect(errorOf(through.Get(rig.Within(time.Second), "old", clientv3.WithSerializable())) != nil, "the copy serves what etcd denies")
 }
 
+// demotedUser leaves quorate's user the right to read all keys, but not the right to copy the users.
+func demotedUser(t *trip) {
+	t.startEtcd(nil, "--bcrypt-cost", "4")
+	direct := t.connect(t.etcd.Access)
+	addUser(direct, "mover", "a")
+	must(direct.RoleGrantPermission(soon(), "mover", "\x00", "\x00", clientv3.PermissionType(clientv3.PermReadWrite)))
+	must(direct.UserGrantRole(soon(), "mover", "root"))
+	check(rig.EnableAuth(soon(), direct, password))
+	check(os.WriteFile(t.site.Path("mover.user"), []byte("mover:"+password), 0o600))
+	t.startQuorate(rig.Settings{"move-user": t.site.Path("mover.user")})
+	t.start()
+	must(t.connect(t.etcd.As("root", password).Only(0)).UserRevokeRole(soon(), "mover", "root"))
+	time.Sleep(time.Second) // The mover compares the users once a second.
+	t.expectAlarm("move-user.*--reload")
+}
+
 func overlongKey(t *trip) {
 	direct, through := t.followWithBackup()
 	key := string(bytes.Repeat([]byte("k"), 17000))
