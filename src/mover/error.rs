@@ -113,6 +113,10 @@ pub enum Error {
     #[error("etcd is still sealed from the last switch; try again when it responds")]
     StillSealed,
     #[error(
+        "another quorate cluster is switching from this etcd; if it is not, delete etcd's role {0:?} and try again"
+    )]
+    SealLocked(String),
+    #[error(
         "verification has failed meanwhile, or a connection to etcd was lost; try again after the next verification"
     )]
     NotVerified,

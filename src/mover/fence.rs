@@ -6,6 +6,8 @@
 //!
 //! The *seal* is authentication with a password that only this cluster knows. The seal replaces the fence during reverse
 //! replication. If etcd has users of its own, the operator closes its client port instead.
+//!
+//! Several clusters may follow one etcd. Each has its own fence ids, and only the holder of the *seal lock* may seal etcd.
 
 use quorate_base::Nanos;
 use quorate_realms::kv::move_state::MoveOp;
@@ -20,11 +22,16 @@ use crate::ms;
 use crate::shared::Shared;
 use crate::source::{SEAL_USER, SourceMember};
 
-/// A fence's alarm uses the member id `FENCE_ID_BASE` plus the fence number. The upper 32 bits spell "quor".
-const FENCE_ID_BASE: u64 = 0x7175_6f72 << 32;
+/// The seal lock is a role without permissions. Its name is this prefix and the id of the cluster that holds it.
+const LOCK_PREFIX: &str = "quorate-move-";
 
 /// The timeout for calls to the Auth service, which may have to hash a password.
 const AUTH_TIMEOUT: Nanos = ms(5000);
+
+/// The member id of a fence's alarm: the letters "qu", a 28-bit hash of this cluster's id, and the fence number.
+fn fence_id(shared: &Shared, fence_number: u64) -> u64 {
+    (0x7175 << 48) + ((shared.applied().cluster_id % 0xfff_ffff) << 20) + fence_number
+}
 
 async fn call_alarm(shared: &Shared, member: usize, action: AlarmAction, member_id: u64) -> Result<AlarmResponse> {
     let alarm = if action == AlarmAction::Get { AlarmType::None } else { AlarmType::Corrupt };
@@ -33,8 +40,8 @@ async fn call_alarm(shared: &Shared, member: usize, action: AlarmAction, member_
 
 /// Raises the fence with the given number on etcd. Returns etcd's revision, which cannot change while the fence is up.
 pub async fn raise(shared: &Shared, member: usize, fence_number: u64) -> Result<u64> {
-    let response = call_alarm(shared, member, AlarmAction::Activate, FENCE_ID_BASE + fence_number).await?;
-    let is_raised = response.alarms.iter().any(|alarm| alarm.member_id == FENCE_ID_BASE + fence_number);
+    let response = call_alarm(shared, member, AlarmAction::Activate, fence_id(shared, fence_number)).await?;
+    let is_raised = response.alarms.iter().any(|alarm| alarm.member_id == fence_id(shared, fence_number));
     if is_raised { Ok(response.header.unwrap_or_default().revision) } else { Err(Error::FenceUnconfirmed) }
 }
 
@@ -50,7 +57,7 @@ pub async fn keep_final(shared: &Shared) -> Result<()> {
         shared.best_member().or_else(|error| shared.members.borrow().iter().position(is_successor).ok_or(error))?;
     let fence_number = shared.move_state().fences + 1;
     let alarms = call_alarm(shared, member, AlarmAction::Get, 0).await?.alarms;
-    if alarms.iter().all(|alarm| alarm.member_id != FENCE_ID_BASE + fence_number) {
+    if alarms.iter().all(|alarm| alarm.member_id != fence_id(shared, fence_number)) {
         raise(shared, member, fence_number).await?;
     }
     ["revision", "fence"].into_iter().for_each(|fact| shared.confirm(fact));
@@ -67,7 +74,7 @@ pub async fn lift(shared: &Shared, member: usize, last_finished_fence: u64) -> R
     let (response, mut foreign_alarms) = (call_alarm(shared, member, AlarmAction::Get, 0).await?, Vec::new());
     for AlarmMember { member_id: id, alarm } in response.alarms {
         let is_corrupt = alarm == AlarmType::Corrupt as i32;
-        match id.checked_sub(FENCE_ID_BASE).filter(|_| is_corrupt) {
+        match id.checked_sub(fence_id(shared, 0)).filter(|_| is_corrupt) {
             Some(number) if number <= last_finished_fence => {
                 _ = call_alarm(shared, member, AlarmAction::Deactivate, id).await?
             }
@@ -91,8 +98,31 @@ async fn grant_root_role(shared: &Shared, member: usize, user: &str) -> Result<(
     Ok(shared.call_within(member, rpc::USER_GRANT_ROLE, &request, AUTH_TIMEOUT).await.map(drop)?)
 }
 
+fn lock_role(shared: &Shared) -> AuthNameRequest {
+    AuthNameRequest { name: format!("{LOCK_PREFIX}{:x}", shared.applied().cluster_id) }
+}
+
+/// Takes the seal lock. Each cluster adds its role before it looks for others, so at most one cluster finds none.
+async fn lock_seal(shared: &Shared, member: usize) -> Result<()> {
+    let own_role = lock_role(shared);
+    let result = shared.call_within(member, rpc::ROLE_ADD, &own_role, AUTH_TIMEOUT).await;
+    result.or_else(|error| error.ignore("already exists"))?;
+    let roles = shared.call_within(member, rpc::ROLE_LIST, &EmptyRequest {}, AUTH_TIMEOUT).await?.roles;
+    if let Some(role) = roles.into_iter().find(|role| role.starts_with(LOCK_PREFIX) && *role != own_role.name) {
+        unlock_seal(shared, member).await;
+        return Err(Error::SealLocked(role));
+    }
+    Ok(())
+}
+
+/// Releases the seal lock. A lock that is left behind only stops the switch of another cluster, whose error names the role.
+async fn unlock_seal(shared: &Shared, member: usize) {
+    let _ = shared.call_within(member, rpc::ROLE_DELETE, &lock_role(shared), AUTH_TIMEOUT).await;
+}
+
 /// Creates the etcd users that `seal` needs to enable authentication. This step is slow, so it runs before writes are paused.
 pub async fn prepare_seal(shared: &Shared, member: usize) -> Result<()> {
+    lock_seal(shared, member).await?;
     let root_result =
         shared.call_within(member, rpc::USER_GET, &AuthNameRequest { name: "root".into() }, AUTH_TIMEOUT).await;
     let creates_root = root_result.map(Some).or_else(|error| error.ignore("not found"))?.is_none();
@@ -142,5 +172,8 @@ pub async fn unseal(shared: &Shared) -> Result<()> {
         }
         delete_user(shared, member, SEAL_USER).await?;
     }
-    shared.commit(&MoveOp::Unsealed).await.map(drop)
+    shared.commit(&MoveOp::Unsealed).await?;
+    // Unlock last, because a new leader repeats the steps above until that command has committed.
+    unlock_seal(shared, member).await;
+    Ok(())
 }

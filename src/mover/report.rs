@@ -19,8 +19,17 @@ const LAG_HISTORY_MAX: usize = 300;
 
 pub struct Blocker {
     pub text: String,
-    /// Whether the blocker usually clears by itself within seconds.
-    pub is_transient: bool,
+    pub kind: BlockerKind,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum BlockerKind {
+    /// Only an operator can clear the blocker.
+    Permanent,
+    /// The blocker usually clears by itself within seconds.
+    Transient,
+    /// The next verification clears the blocker.
+    Unverified,
 }
 
 pub fn phase_name(phase: Phase) -> &'static str {
@@ -62,52 +71,56 @@ pub fn pending_verification(shared: &Shared) -> Option<&'static str> {
 
 /// Returns the reasons why a switch, a rehearsal or a rollback cannot begin.
 pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
+    use BlockerKind::{Permanent, Transient, Unverified};
     let (state, applied_state, mut blockers) = (shared.move_state(), shared.applied(), Vec::new());
-    let mut add_blocker = |is_transient, text: &str| blockers.push(Blocker { text: text.to_owned(), is_transient });
+    let mut add_blocker = |kind, text: &str| blockers.push(Blocker { text: text.to_owned(), kind });
     if let (MoveCommand::Back { .. }, Some(reason)) = (command, &state.close_reason) {
-        add_blocker(false, &format!("rollback is no longer possible: {reason}. Use `quorate export etcd` to return"));
+        add_blocker(
+            Permanent,
+            &format!("rollback is no longer possible: {reason}. Use `quorate export etcd` to return"),
+        );
         return blockers;
     }
     if let Some(Verification { failure: Some(reason), .. }) = verification::last_result(shared) {
-        add_blocker(false, &format!("verification has failed: {reason}. Run `quorate move start --reload`"));
+        add_blocker(Permanent, &format!("verification has failed: {reason}. Run `quorate move start --reload`"));
     } else if let Some(reason) = pending_verification(shared) {
-        add_blocker(true, reason);
+        add_blocker(Unverified, reason);
     }
     match (shared.best_member(), lag(shared)) {
-        (Err(error), _) => add_blocker(true, &error.to_string()),
-        (_, None) => add_blocker(true, "the lag has not been measured yet"),
+        (Err(error), _) => add_blocker(Transient, &error.to_string()),
+        (_, None) => add_blocker(Transient, "the lag has not been measured yet"),
         // A rollback slows the writes down until etcd has caught up.
         (_, Some(lag)) if lag > SWITCH_LAG_MAX && state.is_following() => {
-            add_blocker(true, &format!("the lag is {} ms; lower the load", lag.as_millis()))
+            add_blocker(Transient, &format!("the lag is {} ms; lower the load", lag.as_millis()))
         }
         _ => {}
     }
-    alarms(shared).iter().for_each(|alarm| add_blocker(false, alarm));
+    alarms(shared).iter().for_each(|alarm| add_blocker(Permanent, alarm));
     if matches!(command, MoveCommand::Back { .. }) {
         return blockers;
     }
     if state.is_sealed {
-        add_blocker(true, "etcd is still sealed from the last switch");
+        add_blocker(Transient, "etcd is still sealed from the last switch");
     }
     let MoveCommand::Switch { overrides, .. } = command else { return blockers };
     let Overrides { ignore_clients, is_port_closed, has_no_root_cert } = overrides;
     if applied_state.is_nearly_full {
         let advice = "compact etcd, or raise --etcd-retention and --etcd-quota";
-        add_blocker(false, &format!("the history or the data is near this cluster's limit: {advice}"));
+        add_blocker(Permanent, &format!("the history or the data is near this cluster's limit: {advice}"));
     }
     if applied_state.is_auth_enabled && !is_port_closed {
         let advice = "close its client port to them, and pass --port-closed";
-        add_blocker(false, &format!("etcd's users could write there after the switch: {advice}"));
+        add_blocker(Permanent, &format!("etcd's users could write there after the switch: {advice}"));
     }
     let users = shared.leader.borrow().findings.users.join(", ");
     if !users.is_empty() && !is_port_closed {
         let advice = "delete them, or close etcd's client port and pass --port-closed";
-        add_blocker(false, &format!("the seal would admit etcd's users ({}): {advice}", users.escape_debug()));
+        add_blocker(Permanent, &format!("the seal would admit etcd's users ({}): {advice}", users.escape_debug()));
     }
     // etcd cannot enable authentication without the user `root`, and it takes a certificate's common name as the user.
     if shared.config.has_client_cert && !applied_state.is_auth_enabled && !is_port_closed && !has_no_root_cert {
         let advice = "make sure that no other client has one, and pass --no-root-cert";
-        add_blocker(false, &format!("the seal would admit a certificate with the common name `root`: {advice}"));
+        add_blocker(Permanent, &format!("the seal would admit a certificate with the common name `root`: {advice}"));
     }
     if ignore_clients {
         return blockers;
@@ -117,18 +130,20 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
         match member.client_counts {
             Some(ClientCounts { watches: 0, keep_alives: 0 }) => {}
             Some(ClientCounts { watches: 0, keep_alives }) => add_blocker(
-                false,
+                Permanent,
                 &format!(
                     "{url} has {keep_alives} keep-alive streams, whose clients may hold locks: move them, or pass --ignore-clients"
                 ),
             ),
             Some(ClientCounts { watches, .. }) => add_blocker(
-                false,
+                Permanent,
                 &format!("{url} has {watches} watches of other clients: move them, or pass --ignore-clients"),
             ),
-            None if !member.is_counted => add_blocker(true, &format!("the clients of {url} have not been counted yet")),
+            None if !member.is_counted => {
+                add_blocker(Transient, &format!("the clients of {url} have not been counted yet"))
+            }
             None => add_blocker(
-                false,
+                Permanent,
                 &format!("{url} shows no metrics, so its clients are unknown: pass --ignore-clients"),
             ),
         }

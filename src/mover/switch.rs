@@ -7,6 +7,7 @@ use quorate_realms::kv::move_state::MoveOp;
 use crate::error::{Error, Result};
 use crate::mailbox::MoveCommand;
 use crate::ms;
+use crate::report::BlockerKind;
 use crate::shared::Shared;
 use crate::{fence, follow, leases, monitor, report, verification};
 
@@ -35,13 +36,13 @@ async fn wait_until_unblocked(shared: &Shared, command: MoveCommand) -> Result<(
         let mut blockers = report::find_blockers(shared, command);
         // A verification cannot begin while etcd lags behind a compaction. A rollback must then hold the writes first.
         if shared.leader.borrow().replicated_revision.is_some() && !shared.leader.borrow().is_verifying {
-            blockers.retain(|blocker| Some(&*blocker.text) != report::pending_verification(shared));
+            blockers.retain(|blocker| blocker.kind != BlockerKind::Unverified);
         }
         if blockers.is_empty() {
             return Ok(());
         }
         let is_overdue = shared.now() >= deadline && !shared.leader.borrow().is_verifying;
-        if is_overdue || blockers.iter().any(|blocker| !blocker.is_transient) {
+        if is_overdue || blockers.iter().any(|blocker| blocker.kind == BlockerKind::Permanent) {
             return Err(Error::Blocked(blockers.into_iter().map(|blocker| blocker.text).collect()));
         }
         shared.sleep(ms(20)).await;

@@ -324,5 +324,8 @@ pub mod rpc {
     pub const USER_DELETE: Rpc<AuthNameRequest, EmptyResponse> = method("/etcdserverpb.Auth/UserDelete");
     pub const USER_GRANT_ROLE: Rpc<AuthUserGrantRoleRequest, EmptyResponse> =
         method("/etcdserverpb.Auth/UserGrantRole");
+    pub const ROLE_ADD: Rpc<AuthNameRequest, EmptyResponse> = method("/etcdserverpb.Auth/RoleAdd");
+    pub const ROLE_LIST: Rpc<EmptyRequest, AuthRoleListResponse> = method("/etcdserverpb.Auth/RoleList");
+    pub const ROLE_DELETE: Rpc<AuthNameRequest, EmptyResponse> = method("/etcdserverpb.Auth/RoleDelete");
     pub const HEALTH_CHECK: Rpc<HealthCheckRequest, HealthCheckResponse> = method("/grpc.health.v1.Health/Check");
 }

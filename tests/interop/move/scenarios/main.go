@@ -61,6 +61,7 @@ func scenarios() []scenario {
 		{name: "mistakes-restore-following", limit: usual, run: restoreWhileFollowing},
 		{name: "mistakes-locked-out", limit: usual, run: lockedOut},
 		{name: "mistakes-demoted", limit: usual, run: demotedUser},
+		{name: "mistakes-two-clusters", limit: usual, run: twoClusters},
 		{name: "mistakes-long-key", limit: usual, run: overlongKey},
 		{name: "mistakes-user", limit: usual, run: forgottenUser},
 		{name: "mistakes-seal", limit: usual, run: removedSeal},

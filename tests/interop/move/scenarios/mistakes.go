@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"os"
 	"regexp"
+	"slices"
+	"sync"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -209,4 +211,42 @@ func wrongServers(t *trip) {
 	t.expectAlarm("the move began with")
 	time.Sleep(reaction)
 	must(t.connect(other.Access).Put(soon(), "not fenced", ""))
+}
+
+// twoClusters lets two clusters switch from one etcd at the same time.
+func twoClusters(t *trip) {
+	t.startEtcd(nil, "--bcrypt-cost", "4")
+	var clusters [2]*rig.Quorate
+	for index := range clusters {
+		site := must(rig.NewSite(t.site.Dir, fmt.Sprint("cluster-", index)))
+		t.site.OnClose(site.Close)
+		t.quorate = must(rig.NewQuorate(site, t.program, 1, rig.Settings{"move-from": "etcd", "move-servers": t.etcd.URLs()}))
+		check(t.quorate.Found())
+		t.start()
+		clusters[index] = t.quorate
+	}
+	switches := 0
+	for round := range 12 {
+		var group sync.WaitGroup
+		var errs [2]error
+		for index, cluster := range clusters {
+			group.Go(func() { _, errs[index] = cluster.Move("switch", "--yes", "--ignore-clients") })
+			time.Sleep(time.Duration(round) * 2 * time.Millisecond)
+		}
+		group.Wait()
+		expect(errs[0] != nil || errs[1] != nil, "both clusters lead")
+		if winner := slices.Index(errs[:], nil); winner >= 0 {
+			switches++
+			t.quorate = clusters[winner]
+			must(t.connect(t.quorate.Access).Put(soon(), fmt.Sprint("won/", round), ""))
+			t.hand(back)
+		}
+		time.Sleep(1500 * time.Millisecond) // The seal is removed meanwhile.
+		count := must(t.connect(t.etcd.Access).Get(soon(), "won/", clientv3.WithPrefix())).Count
+		expect(int(count) == switches, "etcd has %d of %d writes", count, switches)
+		for _, t.quorate = range clusters {
+			t.move("start", "--reload")
+		}
+	}
+	expect(switches > 0, "no cluster has ever switched")
 }
