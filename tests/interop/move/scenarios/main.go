@@ -62,6 +62,7 @@ func scenarios() []scenario {
 		{name: "mistakes-locked-out", limit: usual, run: lockedOut},
 		{name: "mistakes-demoted", limit: usual, run: demotedUser},
 		{name: "mistakes-two-clusters", limit: usual, run: twoClusters},
+		{name: "mistakes-ping-flood", limit: usual, run: pingFlood},
 		{name: "mistakes-long-key", limit: usual, run: overlongKey},
 		{name: "mistakes-user", limit: usual, run: forgottenUser},
 		{name: "mistakes-seal", limit: usual, run: removedSeal},

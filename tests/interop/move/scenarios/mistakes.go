@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"regexp"
 	"slices"
@@ -249,4 +250,23 @@ func twoClusters(t *trip) {
 		}
 	}
 	expect(switches > 0, "no cluster has ever switched")
+}
+
+// pingFlood names a server that sends HTTP/2 pings and never reads the responses.
+func pingFlood(t *trip) {
+	listener := must(net.Listen("tcp", t.site.Address()))
+	defer listener.Close()
+	t.startQuorate(rig.Settings{"move-servers": []string{"http://" + listener.Addr().String()}})
+	go t.quorate.Move("check")
+	connection := must(listener.Accept())
+	defer connection.Close()
+	const settings, ping = "\x00\x00\x00\x04\x00\x00\x00\x00\x00", "\x00\x00\x08\x06\x00\x00\x00\x00\x0012345678"
+	pings := bytes.Repeat([]byte(ping), 50000)
+	total, err := connection.Write([]byte(settings))
+	for ; err == nil; total += len(pings) {
+		expect(total < 100<<20, "quorate keeps the responses to 100 MiB of pings")
+		check(connection.SetWriteDeadline(time.Now().Add(reaction)))
+		_, err = connection.Write(pings)
+	}
+	t.say("quorate stopped reading after %d MiB: %v", total>>20, err)
 }
