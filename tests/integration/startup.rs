@@ -195,6 +195,7 @@ fn a_filtered_io_uring_is_distinguished_from_an_old_kernel() {
 #[cfg(feature = "glommio")]
 fn glommio_refuses_buffered_io() {
     let tmp = temp_dir();
+    run_ok(quorate(&["format", "--data"]).arg(tmp.join("data")));
     let mut command = serve_command(&tmp.join("data"), &["--runtime", "glommio"]);
     assert_contains(&expect_exit(1, command.env("QUORATE_BUFFERED_IO", "1")), &["needs O_DIRECT"]);
 }
