@@ -21,8 +21,9 @@ pub const COPIES: usize = 4;
 pub const FILE_BYTES: u64 = (COPY_BYTES * COPIES) as u64;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"QSUP");
-/// Version 3 added the build that wrote the copy.
-pub const VERSION: u16 = 3;
+pub const VERSION: u16 = 4;
+/// The format of release 0.3, which has the same layout. It is written until `HardState::rejects_old_releases` is set.
+const OLD_VERSION: u16 = 3;
 const ERAS_OFFSET: usize = 224;
 /// The maximum length of `Superblock::older_eras`.
 const ERAS_MAX: usize = 8;
@@ -91,7 +92,8 @@ impl Superblock {
         let out = block.bytes_mut();
         let hard_state = &self.hard_state;
         out[0..4].copy_from_slice(&MAGIC.to_le_bytes());
-        out[8..10].copy_from_slice(&VERSION.to_le_bytes());
+        let version = if hard_state.rejects_old_releases { VERSION } else { OLD_VERSION };
+        out[8..10].copy_from_slice(&version.to_le_bytes());
         out[10..12].copy_from_slice(&copy.to_le_bytes());
         out[12..16].copy_from_slice(&(length as u32).to_le_bytes());
         out[16..32].copy_from_slice(&self.cluster.0.to_le_bytes());
@@ -149,7 +151,7 @@ impl Superblock {
         if u32_at(4) != checksum::crc32c(&bytes[8..]) {
             return Err(CopyError::Damaged);
         }
-        if u16_at(8) != VERSION {
+        if ![OLD_VERSION, VERSION].contains(&u16_at(8)) {
             return Err(CopyError::UnsupportedVersion(u16_at(8), Build::from_bytes(&bytes[BUILD_OFFSET..])));
         }
         let length = u32_at(12) as usize;
@@ -192,6 +194,7 @@ impl Superblock {
                 config_index: Index(u64_at(160)),
                 incarnation: Incarnation(u64_at(200)),
                 boot: BootCount(u64_at(168)),
+                rejects_old_releases: u16_at(8) == VERSION,
             },
         })
     }

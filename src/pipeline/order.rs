@@ -33,6 +33,7 @@ use quorate_journal::Params;
 use quorate_journal::message::{Base, StoreIn, StoreOut};
 use quorate_journal::pages::Root;
 use quorate_observe::Throttle;
+use quorate_realms::machine::STORAGE_LEVEL;
 use quorate_replica::{Effect, Msg, Replica};
 use quorate_storage::message::{StorageIn, StorageOut};
 use quorate_storage::volume::VolumeStats;
@@ -512,6 +513,9 @@ impl Order {
                 ApplyOut::FeatureLevel(level) => {
                     tracing::info!(node = %self.replica.node_id(), "the cluster is at feature level {level}");
                     self.level.applied = level;
+                    if level >= STORAGE_LEVEL {
+                        self.replica.reject_old_releases();
+                    }
                 }
                 ApplyOut::Halt(error @ ApplyError::DamagedLeaf) => {
                     self.halt_on_damage(format!("{error}; start the node again"))

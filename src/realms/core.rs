@@ -110,7 +110,7 @@ pub struct Core {
     /// - `s` session u64 BE: see `Session::encode`.
     /// - `n`: the next session id, u64.
     /// - `c`: the payload of the last configuration.
-    /// - `l`: the feature level, u16. Absent at level 1.
+    /// - `l`: the feature level, u16. Absent at level 1. Two zero bytes follow from `STORAGE_LEVEL` on.
     /// - `a` node u8: its announcement.
     /// - `d` checksum u64 BE: a lost leaf that was dropped.
     /// - `w`: the `WorkLimits`, once they have been set.
@@ -351,7 +351,9 @@ impl Core {
     pub(super) fn raise_level(&mut self, level: u16) {
         if level > self.level {
             self.level = level;
-            self.tables[0].put(&[tag::LEVEL], &level.to_le_bytes());
+            // Release 0.3 loads a state of any level, but rejects the longer record.
+            let len = if level >= crate::level::STORAGE_LEVEL { 4 } else { 2 };
+            self.tables[0].put(&[tag::LEVEL], &u32::from(level).to_le_bytes()[..len]);
         }
     }
 
@@ -554,8 +556,8 @@ impl Realm for Core {
                     self.sessions.insert(id, session);
                 }
                 tag::LEVEL => {
-                    let level = value.try_into().map(u16::from_le_bytes);
-                    self.level = level.map_err(|_| inconsistency_error("the feature level"))?;
+                    let level = value.first_chunk().copied().map(u16::from_le_bytes);
+                    self.level = level.ok_or_else(|| inconsistency_error("the feature level"))?;
                 }
                 tag::LIMITS => {
                     self.limits = WorkLimits::decode(value).ok_or_else(|| inconsistency_error("the limits"))?

@@ -118,6 +118,14 @@ impl Machine {
         self.max_level = level;
     }
 
+    /// Fails if this build does not support the feature level `needed`.
+    pub fn check_level(&self, needed: u16) -> Result<(), HaltError> {
+        if needed > self.max_level {
+            return Err(HaltError::UnsupportedLevel { needed, max_level: self.max_level });
+        }
+        Ok(())
+    }
+
     /// All realms, in the order used by digests and snapshots.
     fn realms(&self) -> [(RealmId, &dyn Realm); 6] {
         [
@@ -203,9 +211,7 @@ impl Machine {
         if !self.is_mid_command {
             // The result of an exactly-once request is replicated state, so every replica must compute it.
             effects.reset(has_waiter || is_exactly_once);
-            if feature > self.max_level {
-                return Err(HaltError::UnsupportedLevel { needed: feature, max_level: self.max_level });
-            }
+            self.check_level(feature)?;
             if !self.realm(realm).is_some_and(|target| target.supports(kind)) {
                 return Err(HaltError::UnknownCommand { realm, kind });
             }

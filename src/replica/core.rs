@@ -128,6 +128,7 @@ pub struct Replica {
     pub applied: Index,
     /// The feature level that is in force at the index `applied`. The caller sets it.
     pub feature_level: u16,
+    pub(super) rejects_old_releases: bool,
     pub stats: ReplicaStats,
     pub(super) effects: Vec<Effect>,
     pub(super) trace: Trace,
@@ -176,6 +177,7 @@ impl Replica {
             batch_requests: BatchRequests::default(),
             applied: Index(0),
             feature_level: 1,
+            rejects_old_releases: hard_state.rejects_old_releases,
             stats: ReplicaStats::default(),
             effects: Vec::new(),
             trace: Trace::default(),

@@ -54,6 +54,13 @@ impl Replica {
         self.finish_step(now);
     }
 
+    /// Sets `HardState::rejects_old_releases`, which the next step saves.
+    pub fn reject_old_releases(&mut self) {
+        if !std::mem::replace(&mut self.rejects_old_releases, true) {
+            self.superblock.set_dirty();
+        }
+    }
+
     /// The hard state to save. Its commit index and last epoch never exceed what is durable on this disk.
     pub(super) fn hard_state(&self) -> HardState {
         let durable_index = self.durable().max(self.log.base().index);
@@ -69,6 +76,7 @@ impl Replica {
             config_index,
             incarnation: self.incarnation(),
             boot: self.boot(),
+            rejects_old_releases: self.rejects_old_releases,
         }
     }
 

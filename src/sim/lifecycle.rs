@@ -75,13 +75,15 @@ impl World {
     }
 
     /// Picks the feature level of the build with which a node starts. A node may switch between the old and the new build until
-    /// the cluster raises its feature level. Until then, both builds must behave alike.
+    /// the cluster raises its feature level. Until then, both builds must behave alike. Afterwards some starts still use the old
+    /// build, which must halt.
     fn pick_build_level(&mut self, node: NodeId) -> u16 {
         let (old_level, new_level) = (self.swarm.feature_level, self.swarm.feature_level + 1);
         let previous_level = self.machines[node].max_level.clamp(old_level, new_level);
+        let is_late_downgrade = previous_level == new_level && self.machines[node].boot.is_multiple_of(3);
         match self.swarm.has_upgrades {
             false => old_level,
-            true if self.feature_level > old_level => new_level,
+            true if self.feature_level > old_level => new_level - u16::from(is_late_downgrade),
             true if self.fault_rng.chance(0.5) => old_level + new_level - previous_level,
             true => previous_level,
         }

@@ -556,10 +556,13 @@ impl World {
         Ok(())
     }
 
-    /// Restarts a node that has halted for a valid reason. Any other halt fails the run.
+    /// Restarts a node that has halted for a valid reason. Any other halt fails the run, and so does an outdated build that goes on.
     fn check_halt(&mut self, node: NodeId) {
         let machine = &self.machines[node];
         let Some(process) = &machine.process else { return };
+        if process.core.order.level() > machine.max_level {
+            return self.fail(format!("node {node} runs at a feature level that its build does not support"));
+        }
         let Some(error) = process.core.order.halt_reason().map(str::to_owned) else { return };
         self.log(|| format!("node {node} halts: {error}"));
         if self.phase == Phase::DataLoss {

@@ -149,6 +149,12 @@ fn a_held_feature_level_neither_rises_nor_falls() {
         let reached_level =
             wait_for("the level", || server.status()["level"].as_u64().filter(|actual| *actual >= level.into()));
         assert_eq!(reached_level, u64::from(level), "with {flags:?}");
+        // Release 0.3 reads only format 3, and refuses a directory if any copy of the superblock has another.
+        wait_for("the superblock's format to match the level", || {
+            let superblock = std::fs::read(server.data.join("super")).unwrap();
+            let is_old_format = superblock.chunks(quorate_journal::COPY_BYTES).all(|copy| copy[8] <= 3);
+            (is_old_format == (level == 3)).then_some(())
+        });
         check_archived_data(&server);
         server.stop();
     }

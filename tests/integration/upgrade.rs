@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Command;
 
-use quorate_realms::machine::{FEATURE_LEVEL, TEST_FEATURE_LEVEL};
+use quorate_realms::machine::{FEATURE_LEVEL, STORAGE_LEVEL, TEST_FEATURE_LEVEL};
 use testkit::writers::{WriterPool, audit};
 use testkit::{Cluster, path_str, wait_until};
 
@@ -69,7 +69,7 @@ fn assert_level_raised(cluster: &mut Cluster, writers: &WriterPool, level: u16, 
 
     cluster.kill(&[3]);
     cluster.restart_with(3, &["--program", path_str(&binary_path(older_build))]);
-    cluster.node(3).await_log("this build knows levels up to");
+    cluster.node(3).await_log(if level == STORAGE_LEVEL { "has format 4" } else { "this build knows levels up to" });
     wait_until("the older build exits", || !cluster.node(3).is_running());
     cluster.restart_with(3, &["--program", path_str(&binary_path(newer_build))]);
     cluster.await_ready(&[3]);

@@ -125,6 +125,9 @@ impl Apply {
 
     fn replace_state(&mut self, LoadedState { base, machine, saved_tables }: LoadedState) {
         self.set_state(machine, saved_tables);
+        if let Err(error) = self.machine.check_level(self.machine.core().level()) {
+            return self.halt(error.into());
+        }
         self.is_paused = false;
         self.applied = base.index;
         self.last_applied = base;

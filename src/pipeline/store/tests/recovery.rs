@@ -387,7 +387,7 @@ fn bad_directories_are_reported_and_left_unchanged() {
             file,
             offset: offset as u64,
             found: 9,
-            supported: if file == File::Superblock { 3 } else { 1 },
+            supported: if file == File::Superblock { 4 } else { 1 },
             written_by: Build::current(),
             current_build: Build::current(),
         };
