@@ -326,8 +326,8 @@ fn restart_dead_nodes(cluster: &Cluster) {
 }
 
 /// Runs a case, with retries. On a busy machine, a node may lose its leader and disconnect its clients. If the nodes' counters
-/// confirm that, the case is retried with new keys. A run without any response is retried with a longer duration. Any other error
-/// fails the case.
+/// confirm that, the case is retried with new keys. A run without any response or watch event is retried with a longer duration.
+/// Any other error fails the case.
 fn run_case(case: &Case, cluster: &Cluster, consul: &str) -> anyhow::Result<()> {
     let (mut errors, mut secs) = (Vec::new(), 1);
     for attempt in 0..ATTEMPTS_MAX {
@@ -390,7 +390,7 @@ fn run_case_once(case: &Case, attempt: usize, secs: u32, cluster: &Cluster, cons
     let violation = case.conditions.iter().find_map(|condition| condition.violation(&result, secs, case.in_flight));
     violation.map_or(Ok(()), |reason| {
         let reason = format!("{reason}; partial: {}; {stderr}", result["partial"]);
-        let has_no_response = errors == 0 && result["samples"] == 0;
+        let has_no_response = errors == 0 && (result["samples"] == 0 || result["events_per_s"] == 0.0);
         Err(if has_no_response { CaseError::NoResponse(reason) } else { CaseError::Failed(reason) })
     })
 }
