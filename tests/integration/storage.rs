@@ -103,7 +103,9 @@ fn long_reads_and_transfers_repair_the_leaves_that_they_need() {
         let repaired_count = checkpoint_counter(&follower, "repaired_leaves");
         damage_values(&follower, &keys);
         call_etcd(&follower, path, &request);
-        assert_eq!(checkpoint_counter(&follower, "repaired_leaves"), repaired_count + 1, "{path}");
+        // A background task may read the leaf at the same time. Each reader then requests its own copy.
+        let repairs = checkpoint_counter(&follower, "repaired_leaves") - repaired_count;
+        assert!((1..=2).contains(&repairs), "{path}: {repairs} repairs");
     }
 
     damage_values(&leader, &[500, 700, 900, 1100, 1300]);
