@@ -43,8 +43,12 @@ pub fn serve_file(path: &str, member_urls: &[String]) -> Reply {
         Some("svg") => "image/svg+xml",
         _ => "text/javascript; charset=utf-8",
     };
-    let source_path = format!("{}/admin/dashboard/{}", env!("CARGO_MANIFEST_DIR"), file.name);
-    let source_text = if cfg!(debug_assertions) { std::fs::read_to_string(source_path).ok() } else { None };
+    // Only a debug build may contain this path, or the release's bytes would depend on the build folder.
+    let source_text = if cfg!(debug_assertions) {
+        std::fs::read_to_string(format!("{}/admin/dashboard/{}", env!("CARGO_MANIFEST_DIR"), file.name)).ok()
+    } else {
+        None
+    };
     let body = source_text.unwrap_or_else(|| file.text.to_owned());
     // The policy allows only the dashboard's own files and forbids converting strings to HTML, so znode and key names cannot
     // inject scripts.
