@@ -12,9 +12,9 @@ use crate::wire::zk::session::{begin_frame, end_frame, put_bytes, put_i32};
 
 /// All requests share one tag, because responses are only counted.
 const TAG: u32 = 1;
-/// The length of the zero-padded number in a key of a write transaction. Such long keys bring the transaction close to quorate's
-/// size limit.
-const LONG_KEY_LEN: usize = 420;
+/// The length of the zero-padded number in a key of a write transaction. Such long keys bring the transaction close to the size
+/// limit, which is 1 MiB for 128 operations in quorate, and 512 KiB for 64 in Consul.
+const LONG_KEY_LEN: usize = 7000;
 /// The opcode of ZooKeeper's `addWatch`, and its persistent recursive mode.
 const ADD_WATCH: i32 = 106;
 const PERSISTENT_RECURSIVE: i32 = 1;
@@ -48,8 +48,9 @@ impl AttackTraffic {
             Protocol::Zk => {
                 ((0..20_000).map(workload_key).collect(), (0..plan.keys.min(10_000)).map(workload_key).collect())
             }
-            Protocol::Native => ((0..2000).map(workload_key).collect(), (0..2000).map(long_key).collect()),
-            Protocol::Etcd => ((0..128).map(workload_key).collect(), (0..128).map(long_key).collect()),
+            Protocol::Native | Protocol::Etcd => {
+                ((0..128).map(workload_key).collect(), (0..128).map(long_key).collect())
+            }
             _ => ((0..64).map(workload_key).collect(), (0..64).map(long_key).collect()),
         };
         let key = format!("{parent}/attacker");

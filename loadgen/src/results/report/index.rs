@@ -53,7 +53,7 @@ fn provenance(folder: &ResultsFolder) -> String {
 fn overview(intro: &str, folders: &[ResultsFolder]) -> String {
     let mut text = format!(
         "# Results\n\n{intro}\nEach folder holds the raw files of one measurement: `env.json`, `versions.json`, \
-        `commands.sh`, and in `runs.tar.gz` each run's `result.json`, percentile spectra (`*.hgrm`) and time series. \
+        `suite.toml`, and in `runs.tar.gz` each run's `result.json`, percentile spectra (`*.hgrm`) and time series. \
         `loadgen report --claims results` generates the tables from them, and a test fails if a table is stale.\n"
     );
     if folders.is_empty() {
