@@ -12,12 +12,15 @@ use quorate_protocol::ops::{
     Compare, CompareOp, Node, Op as KvOp, Put, Query, Range, RangeResult, Record, Step, Target, Txn, Write, reply_flag,
 };
 use quorate_protocol::reply::{self, Reply, Status};
-use quorate_protocol::wire::{self, BODY_MAX, ErrorCode, Hello, ParseResult, RequestKind, ResponseKind, Welcome};
+use quorate_protocol::wire::{self, ErrorCode, Hello, ParseResult, RequestKind, ResponseKind, Welcome};
 
 use super::{
     Completion, DecodeError, DecodeResult, Driver, Op, OpKind, RequestSpec, RmwState, STAMP_LEN, Verdict, stamp_of,
 };
 use crate::types::ReadMode;
+
+/// The longest response that loadgen accepts. `wire::BODY_MAX` limits only requests.
+const RESPONSE_MAX: u32 = 64 << 20;
 
 /// A pre-encoded request frame, with the offsets of the keys, values and revision that are filled in for each request.
 struct Template {
@@ -64,7 +67,7 @@ impl Connection {
     /// Takes the next frame from `input`, skipping the handshake response and pongs.
     pub fn next_frame<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<(wire::Header, &'a [u8])>, DecodeError> {
         loop {
-            match wire::take_frame(input, BODY_MAX) {
+            match wire::take_frame(input, RESPONSE_MAX) {
                 Ok(ParseResult::Incomplete(_)) => return Ok(None),
                 Ok(ParseResult::Frame(header, _)) if header.kind == ResponseKind::Pong as u8 => {}
                 Ok(ParseResult::Frame(header, body)) if self.is_ready => return Ok(Some((header, body))),
@@ -351,7 +354,7 @@ pub mod tests {
     }
 
     fn body(frame: &[u8]) -> (wire::Header, &[u8]) {
-        match wire::take_frame(&mut { frame }, BODY_MAX) {
+        match wire::take_frame(&mut { frame }, wire::BODY_MAX) {
             Ok(ParseResult::Frame(header, body)) => (header, body),
             other => panic!("{other:?}"),
         }

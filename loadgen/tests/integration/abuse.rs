@@ -43,8 +43,9 @@ fn check_attack(cluster: &Cluster, target: &str, flags: &str) -> anyhow::Result<
         if report["attack"]["opened"].as_u64() < Some(3) || report["partial"][0].is_string() {
             bail!("the attack opened too few connections: {report}");
         }
-        if report["kind"] == "expensive" && report["attack"]["errors"] != 0 {
-            bail!("the server rejected requests that should be valid: {report}");
+        if report["kind"] == "expensive" && ["errors", "closed_by_server"].iter().any(|key| report["attack"][key] != 0)
+        {
+            bail!("valid requests of the attacker failed: {report}");
         }
         // Exit code 5 means that loadgen sent requests late, which does not matter here.
         if matches!(output.status.code(), Some(0 | 5)) {
