@@ -18,7 +18,8 @@ const ATTACKS: &[&str] = &[
     "--kind slow --attack-conns 300",
     "--kind no-read --attack-conns 100",
     "--kind malformed --dial-rate 300",
-    "--kind expensive --attack-conns 3",
+    // The history keeps the large transactions, so a fast machine needs hundreds of megabytes for them.
+    "--kind expensive --attack-conns 3 --max-growth-mb 2048",
     "--kind flood --dial-rate 500",
 ];
 const SHORT_RUN_FLAGS: &str =
