@@ -12,9 +12,11 @@ use crate::wire::zk::session::{begin_frame, end_frame, put_bytes, put_i32};
 
 /// All requests share one tag, because responses are only counted.
 const TAG: u32 = 1;
-/// The length of the zero-padded number in a key of a write transaction. Such long keys bring the transaction close to the size
-/// limit, which is 1 MiB for 128 operations in quorate, and 512 KiB for 64 in Consul.
-const LONG_KEY_LEN: usize = 7000;
+/// The length of the zero-padded number in a key of a write transaction. With longer keys, the transaction would exceed etcd's
+/// flow-control window of 64 KiB, and loadgen could not send it.
+const LONG_KEY_LEN: usize = 420;
+/// The same for the native protocol, where a request may have almost 1 MiB.
+const NATIVE_LONG_KEY_LEN: usize = 7000;
 /// The opcode of ZooKeeper's `addWatch`, and its persistent recursive mode.
 const ADD_WATCH: i32 = 106;
 const PERSISTENT_RECURSIVE: i32 = 1;
@@ -42,7 +44,8 @@ impl AttackTraffic {
             spec.push_key(index % plan.keys, &mut key);
             String::from_utf8(key).expect("a prefix and digits")
         };
-        let long_key = |index: u64| format!("{parent}/{index:0>LONG_KEY_LEN$}");
+        let key_len = if plan.target == Protocol::Native { NATIVE_LONG_KEY_LEN } else { LONG_KEY_LEN };
+        let long_key = |index: u64| format!("{parent}/{index:0>key_len$}");
         let (read_keys, write_keys) = match plan.target {
             // These counts keep a request below ZooKeeper's limit of 1 MiB.
             Protocol::Zk => {
