@@ -17,7 +17,7 @@ use crate::load::run;
 use crate::plan::Plan;
 use crate::wire::OpKind;
 
-const RESTART_TIMEOUT: u64 = 300 * SECOND;
+const RESTART_TIMEOUT: u64 = fault::RESTART_TIMEOUT.as_secs() * SECOND;
 const FILL_DEPTH: usize = 32;
 const FILL_KEYS: u64 = 10_000;
 

@@ -20,8 +20,8 @@ use crate::plan::{Fault, Plan};
 use crate::types::FaultKind;
 use crate::wire::{Op, OpKind};
 
-/// How long to wait for a restarted server to serve requests.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait for a restarted server to serve requests. ZooKeeper and Consul need minutes for a state of some gigabytes.
+pub const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The injected fault and its timing.
 #[derive(Clone, Debug, Default, Serialize)]
