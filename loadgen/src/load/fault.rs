@@ -20,7 +20,7 @@ use crate::plan::{Fault, Plan};
 use crate::types::FaultKind;
 use crate::wire::{Op, OpKind};
 
-/// How long to wait for a restarted server to serve requests. ZooKeeper and Consul need minutes for a state of some gigabytes.
+/// How long to wait for a restarted server to serve requests. Loading some gigabytes can take minutes.
 pub const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The injected fault and its timing.
