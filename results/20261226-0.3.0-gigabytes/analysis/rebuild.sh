@@ -1,3 +1,0 @@
-#!/bin/sh
-# Makes README.md of this folder from its raw files.
-exec loadgen report "$(dirname "$0")/.."

@@ -1,2 +1,0 @@
-#!/bin/sh
-scripts/bench profiles --bin target/tuned --out results/20261227-0.3.0-profiles
