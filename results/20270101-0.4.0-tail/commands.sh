@@ -3,3 +3,4 @@ python3 results/20261230-tail/measure.py directory target/tuned 1 60 >results/20
 python3 results/20261230-tail/measure.py deletion target/tuned 3 30 >results/20270101-0.4.0-tail/deletion.jsonl
 python3 results/20261230-tail/measure.py hashes target/tuned 3 30 >results/20270101-0.4.0-tail/hashes.jsonl
 python3 results/20261230-tail/measure.py starts target/tuned 5 6 >results/20270101-0.4.0-tail/starts.jsonl
+python3 results/20261230-tail/measure.py checkpoints target/tuned 3 30 >results/20270101-0.4.0-tail/checkpoints.jsonl
