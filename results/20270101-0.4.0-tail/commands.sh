@@ -6,3 +6,4 @@ python3 results/20261230-tail/measure.py starts target/tuned 5 6 >results/202701
 python3 results/20261230-tail/measure.py checkpoints target/tuned 3 30 >results/20270101-0.4.0-tail/checkpoints.jsonl
 python3 results/20261230-tail/measure.py high_rates target/tuned 3 20 >results/20270101-0.4.0-tail/high_rates.jsonl
 python3 results/20261230-tail/measure.py rotated target/tuned 3 20 >results/20270101-0.4.0-tail/rotated.jsonl
+python3 results/20261230-tail/measure.py rotated_high target/tuned 3 20 >results/20270101-0.4.0-tail/rotated_high.jsonl
