@@ -147,7 +147,9 @@ fn member_fetches_damaged_leaf_and_delta_from_a_peer() {
     cluster.restart_and_wait(&[follower]);
     // The backup is the first reader of the damaged leaf, and must wait until the leaf is repaired.
     assert!(backup_size_bytes(&cluster.node(follower)) > (KEYS as usize) << 19);
-    assert_eq!(checkpoint_counter(&cluster.node(follower), "repaired_leaves"), 1, "{}", cluster.node(follower).log());
+    // A background task may read the leaf at the same time. Each reader then requests its own copy.
+    let repairs = checkpoint_counter(&cluster.node(follower), "repaired_leaves");
+    assert!((1..=2).contains(&repairs), "{repairs} repairs:\n{}", cluster.node(follower).log());
     check_values(&mut connect(follower), 0);
 
     write_values(&mut connect(leader), 0..1, 1);

@@ -12,6 +12,8 @@ use crate::{TlsConfig, connect};
 
 /// The timeout for each read.
 const TIMEOUT: Duration = Duration::from_secs(15);
+/// The timeout for each read of a snapshot. A debug build on a busy machine is slow to prepare a large one.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Response {
     pub status: u16,
@@ -44,7 +46,8 @@ pub fn request(
     headers: &str,
     body: &[u8],
 ) -> Option<Response> {
-    request_on(connect(address, tls, TIMEOUT).ok()?, call, headers, body)
+    let timeout = if call == "GET /snapshot" { SNAPSHOT_TIMEOUT } else { TIMEOUT };
+    request_on(connect(address, tls, timeout).ok()?, call, headers, body)
 }
 
 pub fn request_on(mut stream: impl Read + Write, call: &str, headers: &str, body: &[u8]) -> Option<Response> {
