@@ -43,6 +43,7 @@ class Ours(Lan):
 class Theirs(Lan):
     def consul(self, host, *flags):
         settings = "connect { enabled = false } performance { raft_multiplier = 1 } disable_update_check = true"
+        settings += " dns_config { allow_stale = false }"  # A follower may not have the newest write yet.
         host.consul = self.start(host, self.quorate, "agent", "-bind", host.address, "-data-dir", "data", "-hcl", settings, *flags)
 
     def serve_alone(self, host, *flags):
@@ -89,6 +90,11 @@ def observe(lan):
         answer = a.ask("GET " + path)
         return len(answer.body) if answer.status == 200 else -1
 
+    def tolerates_a_failure():
+        """Consul's autopilot reports a healthy cluster even before it knows any server."""
+        answer = a.ask("GET /v1/operator/autopilot/health")
+        return answer.status == 200 and answer.body["FailureTolerance"] == 1
+
     lan.serve_remote(far)
     eventually(lambda: server.ask("GET /v1/status/leader", at=server.address).body, 60)
     lan.join(a), lan.join(b)
@@ -128,7 +134,7 @@ def observe(lan):
             link.request("GET", "/v1/agent/monitor?loglevel=" + level)
             response = link.getresponse()
             seen["monitor " + level] = str((response.status, response.status == 200 or response.read()))
-    eventually(lambda: a.ask("GET /v1/operator/autopilot/health").status == 200, 60)
+    eventually(tolerates_a_failure, 60)
     for path in ["raft/configuration", "autopilot/state", "autopilot/health", "autopilot/configuration"]:
         ask("GET /v1/operator/" + path)
     for path in ["join/10.77.0.2", "join/10.77.0.4", "join/10.77.0.6?wan=1"]:
