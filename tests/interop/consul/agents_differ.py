@@ -99,6 +99,7 @@ def observe(lan):
     eventually(lambda: server.ask("GET /v1/status/leader", at=server.address).body, 60)
     lan.join(a), lan.join(b)
     eventually(lambda: (count("/v1/health/state/passing"), count("/v1/catalog/nodes?dc=dc2")) == (5, 1), 60)
+    eventually(lambda: count("/v1/agent/members") == 5, 60)  # Consul's gossip may reach this agent after the servers.
 
     ask("GET /v1/agent/self", fields=["Config"])
     service = {"Name": "web", "Port": 80, "Tags": ["v1"], "Meta": {"a": "b"}, "Check": {"TTL": "1h"}}
