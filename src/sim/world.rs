@@ -565,16 +565,16 @@ impl World {
         }
         let Some(error) = process.core.order.halt_reason().map(str::to_owned) else { return };
         self.log(|| format!("node {node} halts: {error}"));
-        if self.phase == Phase::DataLoss {
+        if machine.max_level == self.swarm.feature_level && error.contains("start the newer release") {
+            // The cluster has raised its feature level, so this node must restart with the newer build.
+            self.feature_level = self.swarm.feature_level + 1;
+            self.stats.outdated_builds += 1;
+        } else if self.phase == Phase::DataLoss {
             self.epilogue.loss_report = Some(error);
         } else if self.has_unrecoverable_batch(node) {
             // It is correct for the node to report the loss and halt, but the run cannot continue.
             self.stats.uncommitted_batches_lost += 1;
             return self.enter_phase(Phase::Finished);
-        } else if machine.max_level == self.swarm.feature_level && error.contains("start the newer release") {
-            // The cluster has raised its feature level, so this node must restart with the newer build.
-            self.feature_level = self.swarm.feature_level + 1;
-            self.stats.outdated_builds += 1;
         } else if machine.disk.extent_store.is_restart_requested() {
             self.stats.damaged_leaf_restarts += 1;
         } else if machine.disk.fault_stats.errors == machine.disk_errors_at_start {
