@@ -5,6 +5,7 @@ mod damage;
 
 use damage::corrupt_page;
 use quorate_base::{BootCount, Build, ClusterId, Incarnation, MemberId, NodeId, PAGE, Rng};
+use quorate_journal::superblock::{COPIES, COPY_BYTES};
 use quorate_journal::test_disk::CrashModel;
 use quorate_journal::{OpenError, SlotState, examine, format, open};
 
@@ -236,8 +237,8 @@ impl World {
     }
 }
 
-/// Repeatedly loses power at random moments and damages one copy of an acknowledged batch. No acknowledged batch may be reported
-/// absent.
+/// Repeatedly loses power at random moments and damages one copy of an acknowledged batch and of the superblock. No
+/// acknowledged batch may be reported absent.
 #[test]
 fn acknowledged_batches_survive_power_loss() {
     let (mut truncations, mut torn_slots, mut reused_segment_count, mut repairs) = (0, 0, 0, 0);
@@ -269,6 +270,10 @@ fn acknowledged_batches_survive_power_loss() {
                 let offset = if corrupts_body { location.body_offset() } else { location.frame_offset() };
                 corrupt_page(&mut disk, location.file, offset, &mut rng);
                 corrupted_index = Some(world.acked).filter(|_| corrupts_body);
+            }
+            if rng.chance(0.3) {
+                let copy = rng.below(COPIES as u64) as usize;
+                disk.files.get_mut(&File::Superblock).unwrap()[copy * COPY_BYTES..][..COPY_BYTES].fill(0xff);
             }
             let recovered = examine(&mut disk, &params, ExpectedOwner::default()).unwrap();
             assert!(recovered.superblock.hard_state.promised >= promised.unwrap_or_default(), "seed {seed}");
