@@ -16,7 +16,7 @@ use super::catalog::{self, Catalog};
 use super::core::{Admission, Core, RequestState};
 use super::kv::{self, Kv, ReadView};
 pub use super::level::{
-    ADVERTISED_LEVEL, FEATURE_LEVEL, LIMITS_LEVEL, OLDEST_LEVEL, STORAGE_LEVEL, TEST_FEATURE_LEVEL,
+    ADVERTISED_LEVEL, FEATURE_LEVEL, LIMITS_LEVEL, LOCKS_LEVEL, OLDEST_LEVEL, STORAGE_LEVEL, TEST_FEATURE_LEVEL,
 };
 use super::register::Registers;
 use super::tree::{self, Tree};
