@@ -59,6 +59,8 @@ pub struct Filter {
     expr: Expr<Predicate>,
     /// The cost of evaluating the filter on a row, as a multiple of the cost of parsing the row.
     pub cost: usize,
+    /// The memory that the filter's regular expressions use, in bytes.
+    pub pattern_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -80,17 +82,25 @@ enum Condition {
 impl Filter {
     /// Parses and type-checks a filter.
     pub fn new(text: &str, fields: &'static Fields) -> Result<Filter, FilterError> {
-        let (mut pattern_count, mut term_count) = (0, 0);
+        let (mut pattern_count, mut term_count, mut pattern_bytes) = (0, 0, 0);
         let mut check_term = |term: parse::Comparison| {
             pattern_count += usize::from(term.operator == Operator::Matches);
             term_count += 1;
             if pattern_count > PATTERNS_MAX {
                 return Err(Reason::TooManyPatterns);
             }
-            if term_count > TERMS_MAX { Err(Reason::TooManyTerms) } else { Predicate::new(term, fields) }
+            if term_count > TERMS_MAX {
+                return Err(Reason::TooManyTerms);
+            }
+
+            let predicate = Predicate::new(term, fields)?;
+            if let Condition::Matches(pattern) = &predicate.condition {
+                pattern_bytes += pattern.memory_bytes();
+            }
+            Ok(predicate)
         };
-        let expr = parse::parse(text).and_then(|expr| expr.try_map(&mut check_term));
-        expr.map(|expr| Filter { expr, cost: pattern_count.max(1) + term_count / 8 }).map_err(FilterError)
+        let expr = parse::parse(text).and_then(|expr| expr.try_map(&mut check_term)).map_err(FilterError)?;
+        Ok(Filter { expr, cost: pattern_count.max(1) + term_count / 8, pattern_bytes })
     }
 
     pub fn matches(&self, row: &Value) -> bool {

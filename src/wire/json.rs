@@ -17,6 +17,12 @@ use super::schema::{Field, Kind, Schema};
 /// The maximum nesting depth of messages.
 const DEPTH_MAX: u32 = 140;
 
+/// The maximum length of a number in quotes. The longest 64-bit integer has 20 characters.
+const QUOTED_NUMBER_LEN_MAX: usize = 64;
+
+/// An error quotes at most this many characters of the input.
+const EXCERPT_CHARS_MAX: usize = 80;
+
 /// The base64 settings for client input. Clients may omit the padding. As in Go, unused bits in the last character are ignored.
 const LENIENT_CONFIG: GeneralPurposeConfig = GeneralPurposeConfig::new()
     .with_decode_padding_mode(DecodePaddingMode::Indifferent)
@@ -82,7 +88,7 @@ impl<'de> Visitor<'de> for StrictVisitor {
         let mut object = Map::new();
         while let Some((name, StrictValue(item))) = map.next_entry::<String, StrictValue>()? {
             if object.contains_key(&name) {
-                return Err(A::Error::custom(format_args!("duplicate field {name:?}")));
+                return Err(A::Error::custom(format_args!("duplicate field {:?}", excerpt(&name))));
             }
             object.insert(name, item);
         }
@@ -90,9 +96,12 @@ impl<'de> Visitor<'de> for StrictVisitor {
     }
 }
 
+fn excerpt(text: &str) -> String {
+    text.chars().take(EXCERPT_CHARS_MAX).collect()
+}
+
 fn invalid_value(field: &Field, value: &Value) -> DecodeError {
-    let text = value.to_string();
-    DecodeError(format!("{} cannot be {}", field.name, text.chars().take(80).collect::<String>()))
+    DecodeError(format!("{} cannot be {}", field.name, excerpt(&value.to_string())))
 }
 
 /// Converts a JSON object to a protobuf message and appends it. Ignores unknown fields.
@@ -189,12 +198,12 @@ fn encode_field(field: &Field, value: &Value, out: &mut Vec<u8>, remaining_depth
     Ok(())
 }
 
-/// If `value` is a string, parses its content as JSON, so that numbers may be quoted. Returns `None` if that content is invalid
-/// or has surrounding whitespace. Any other value is returned unchanged.
+/// If `value` is a string, parses its content as a JSON number, so that numbers may be quoted. Returns `None` if that content is
+/// not a number or has surrounding whitespace. Any other value is returned unchanged.
 fn unquote(value: &Value) -> Option<Cow<'_, Value>> {
     match value {
-        Value::String(text) if text.trim_ascii() != text => None,
-        Value::String(text) => Some(Cow::Owned(serde_json::from_str(text).ok()?)),
+        Value::String(text) if text.len() > QUOTED_NUMBER_LEN_MAX || text.trim_ascii() != text => None,
+        Value::String(text) => Some(Cow::Owned(Value::Number(serde_json::from_str(text).ok()?))),
         value => Some(Cow::Borrowed(value)),
     }
 }

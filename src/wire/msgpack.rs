@@ -4,8 +4,9 @@ use serde_json::Value as Json;
 
 use super::DecodeError;
 
-/// The maximum nesting depth of lists and maps.
-const DEPTH_MAX: usize = 32;
+/// The maximum nesting depth of lists and maps. A record of a snapshot can be one level deeper than the deepest JSON that
+/// `serde_json` accepts.
+const DEPTH_MAX: usize = 128;
 /// The maximum total number of elements in one parsed value. The limit bounds memory use, because one byte of input can become an
 /// element that occupies up to 50 bytes.
 const VALUES_MAX: usize = 2 << 20;
@@ -131,6 +132,15 @@ impl<'a> Value<'a> {
         match self {
             Value::Int(number) => *number as u64,
             Value::Uint(number) => *number,
+            _ => 0,
+        }
+    }
+
+    /// The number of levels of nested lists and maps.
+    pub fn depth(&self) -> usize {
+        match self {
+            Value::List(items) => 1 + items.iter().map(Value::depth).max().unwrap_or(0),
+            Value::Map(items) => 1 + items.iter().map(|(_, value)| value.depth()).max().unwrap_or(0),
             _ => 0,
         }
     }

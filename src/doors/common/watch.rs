@@ -472,13 +472,14 @@ impl Watches {
         handles.into_iter().for_each(|(handle, next_revision)| self.resync(handle, next_revision, sessions));
     }
 
-    /// Switches a live watch back to reading history, starting at `revision`.
+    /// Switches a live watch back to reading history, starting at `revision`. A watch that starts later keeps its position. It
+    /// reads the history all the same, because that read checks its user's permissions, which may have changed.
     fn resync<S: Watcher>(&mut self, handle: Handle, revision: u64, sessions: &mut impl SessionAccess<S>) {
         let watch = self.watch_mut(handle);
-        if watch.state != WatchState::Live || revision < watch.next_revision {
-            return; // The watch is already catching up, or starts later.
+        if watch.state != WatchState::Live {
+            return; // The watch is already catching up.
         }
-        watch.restart_at(revision, WatchState::CatchingUp);
+        watch.restart_at(revision.max(watch.next_revision), WatchState::CatchingUp);
         let (conn, watch_id) = (watch.conn, watch.watch_id);
         sessions.with_session(conn, |session, cx| self.catch_up(session, cx, watch_id, handle));
     }

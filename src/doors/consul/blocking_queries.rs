@@ -132,6 +132,11 @@ impl BlockingQueries {
         !self.woken_groups.is_empty()
     }
 
+    /// Wakes a group that may have missed a change.
+    pub fn wake_group(&mut self, group_id: u32) {
+        self.woken_groups.insert(group_id);
+    }
+
     /// Wakes all groups and discards the evaluations planned for the current state.
     pub fn wake_all(&mut self) {
         self.woken_groups.extend(self.groups.keys());

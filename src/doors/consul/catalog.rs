@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::definitions::{CheckDefinition, Registrant};
 use crate::prelude::*;
-use crate::records::{parse_fields, put_instance, put_node, put_service};
+use crate::records::{parse_fields, parse_uuid, put_instance, put_node, put_service};
 use crate::{coordinates, filter_fields};
 
 pub fn datacenters(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
@@ -112,9 +112,12 @@ fn find_node<'a>(
     reply: &mut Reply,
 ) -> Result<(Progress, Option<Node<'a>>), ApiError> {
     let name = request.required_name("Missing node name")?;
-    let node = state.node(name).or_else(|| state.node_by_id(name));
-    let stored_name = node.map_or(name, |node| node.name);
-    let progress = reply.block_on(request, state.node_index(stored_name), &[Notification::Node(&key(&[stored_name]))]);
+    let is_id = parse_uuid(name).is_some();
+    let node = state.node(name).or_else(|| state.node_by_id(name).filter(|_| is_id));
+    let progress = match is_id {
+        true => reply.block_on_topic(request, state, Topic::Nodes), // Any node can get or lose this id.
+        false => reply.block_on(request, state.node_index(name), &[Notification::Node(&key(&[name]))]),
+    };
     Ok((progress, node.filter(|node| context.can_read(Resource::Node, node.name))))
 }
 

@@ -36,16 +36,20 @@ pub struct ListCursor {
     pub op_offset: usize,
     /// Whether the transaction has skipped a record that the caller may not read.
     pub has_filtered: bool,
+    /// For each user event that has been visited, whether the response includes it.
+    pub selected_events: Vec<bool>,
+    /// The work that visiting these events has taken.
+    pub event_work: usize,
 }
 
 /// The estimated size in bytes of an entry of `sorted_rows` or `tags`.
 const ROW_BYTES: usize = 128;
-/// The estimated memory use in bytes of a filter, and of each unit of its `Filter::cost`.
-const FILTER_BYTES: usize = 32 << 10;
+/// The estimated memory use in bytes of a filter without its regular expressions.
+const FILTER_BYTES: usize = 64 << 10;
 
 impl ListCursor {
     pub fn memory_bytes(&self) -> usize {
-        let filter_bytes = self.filter.as_ref().map_or(0, |filter| (1 + filter.cost) * FILTER_BYTES);
+        let filter_bytes = self.filter.as_ref().map_or(0, |filter| FILTER_BYTES + filter.pattern_bytes);
         self.next_key.len()
             + self.ops.capacity()
             + (self.sorted_rows.len() + self.tags.len()) * ROW_BYTES

@@ -126,7 +126,9 @@ impl Consul {
                 _ => {}
             }
             let queries = &mut self.edge.blocking_queries;
-            let recipients = queries.release(group_id, long_response.reply.index().filter(|_| !queries.is_replaced));
+            // An error ends the wait of all connections, because its index may be lower than those that they have seen.
+            let index = long_response.reply.index().filter(|_| !queries.is_replaced && outcome.is_ok());
+            let recipients = queries.release(group_id, index);
             let result = match outcome {
                 Ok(Progress::Continue) => SharedResult::State(long_response.request, long_response.state),
                 outcome => {

@@ -85,32 +85,40 @@ fn matches_host(event: &Event<'_>, request: &Request, context: &Context<'_>, sta
             }))
 }
 
-/// Compiles at most one filter of a stored event that is not yet in this thread's pattern cache. Returns false if all filters are
-/// cached.
-pub fn compile_next(state: &State) -> bool {
+/// Fills `ListCursor::selected_events`. An event whose filters had to be compiled ends the turn, so that other clients can run.
+fn select_events(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    let name = request.param("name").unwrap_or_default();
     let compile_count_before = pattern::compile_count();
-    let filters = state.events().flat_map(|event| [event.node, event.service, event.tag]);
-    filters.filter(|text| !text.is_empty()).any(|text| {
-        let _ = pattern::compile(text);
-        pattern::compile_count() != compile_count_before
-    })
+    let Reply { cursor, work: turn_work, .. } = reply;
+    for event in state.events().skip(cursor.selected_events.len()) {
+        // Count the work for every event, because evaluating its filters takes time even if they reject the event.
+        let work_before = cursor.event_work;
+        cursor.event_work += work::RECORD_COST * if event.node.is_empty() && event.service.is_empty() { 1 } else { 4 };
+        let is_selected = (name.is_empty() || name == event.name)
+            && context.can_read(Resource::Event, event.name)
+            && matches_host(&event, request, context, state, &mut cursor.event_work);
+        cursor.selected_events.push(is_selected);
+        *turn_work += cursor.event_work - work_before;
+
+        if cursor.event_work > WORK_MAX {
+            return Err(server_error(
+                "too many events filter on too many services of this node; select events with ?name",
+            ));
+        }
+        if pattern::compile_count() != compile_count_before {
+            *turn_work += work::TURN_BUDGET;
+            return Ok(Progress::Continue);
+        }
+    }
+    Ok(Progress::Done)
 }
 
 /// Lists recent events. The response's `X-Consul-Index` is derived from the newest event's id and is not monotonic, so a blocking
 /// query waits until that index differs from its own.
 pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    let name = request.param("name").unwrap_or_default();
-    let is_selected = |event: &Event<'_>| {
-        // Count the work for every event, because evaluating its filters takes time even if they reject the event.
-        reply.work += work::RECORD_COST * if event.node.is_empty() && event.service.is_empty() { 1 } else { 4 };
-        (name.is_empty() || name == event.name)
-            && context.can_read(Resource::Event, event.name)
-            && matches_host(event, request, context, state, &mut reply.work)
-    };
-    let events: Vec<Event<'_>> = state.events().filter(is_selected).collect();
-    if reply.work > WORK_MAX {
-        return Err(server_error("too many events filter on too many services of this node; select events with ?name"));
-    }
+    ready!(select_events(request, context, state, reply)?);
+    let events = state.events().zip(&reply.cursor.selected_events);
+    let events: Vec<Event<'_>> = events.filter_map(|(event, is_selected)| is_selected.then_some(event)).collect();
     let index = events.last().map_or(1, |event| {
         let halves = event.id.as_chunks().0.iter().map(|half| u64::from_be_bytes(*half));
         halves.fold(0, |bits, half| bits ^ half)

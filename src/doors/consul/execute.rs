@@ -47,9 +47,12 @@ pub fn execute(
     };
     let origin = Point::for_node(state, &near);
     let source = ListSource::by_names(state, TableId::Instances, &[prepared_query.service()]);
+    let mut health_reader = prepared_query.health_reader();
     ready!(reply.sort(&source, |key| {
         let (node, service) = state.instance(key)?;
-        if !context.can_read_instance(node.name, service.name) || !prepared_query.matches(state, &node, &service) {
+        if !context.can_read_instance(node.name, service.name)
+            || !prepared_query.matches(state, &node, &service, &mut health_reader)
+        {
             return None;
         }
         let distance = match &origin {

@@ -5,6 +5,7 @@ use quorate_realms::catalog::tables::{TableId, key};
 use quorate_wire::filter::parse_bool;
 
 use crate::catalog::{matches_node_meta, matches_tags};
+use crate::instance_health::HealthReader;
 use crate::lists::RowWriter;
 use crate::prelude::*;
 use crate::records::{put_check, put_node, put_service};
@@ -18,9 +19,22 @@ fn add_check(rows: &mut RowWriter<'_>, context: &Context<'_>, state: &State, nod
     }
 }
 
+/// Blocks on a list of checks. Its rows also depend on the checks' nodes and services, whose last change has the index
+/// `owners_index`, and whose next change sends `owners`.
+fn block_on_checks(
+    request: &Request,
+    state: &State,
+    reply: &mut Reply,
+    owners_index: u64,
+    owners: Notification<'_>,
+) -> Progress {
+    let index = state.topic_index(Topic::Checks).max(owners_index);
+    reply.block_on(request, index, &[Notification::Topic(Topic::Checks as u8), owners])
+}
+
 pub fn node(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let name = request.required_name("Missing node name")?;
-    ready!(reply.block_on_topic(request, state, Topic::Checks));
+    ready!(block_on_checks(request, state, reply, state.node_index(name), Notification::Node(&key(&[name]))));
     let node = state.node(name).map_or(name, |node| node.name);
     let source = ListSource::by_names(state, TableId::Checks, &[name]);
     reply.list(request, filter_fields::CHECK, &source, |rows, _, record| {
@@ -30,7 +44,7 @@ pub fn node(request: &Request, context: &Context<'_>, state: &State, reply: &mut
 
 pub fn checks(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let name = request.required_name("Missing service name")?;
-    ready!(reply.block_on_topic(request, state, Topic::Checks));
+    ready!(block_on_checks(request, state, reply, state.service_index(name), Notification::Service(&key(&[name]))));
     let source = ListSource::by_names(state, TableId::Instances, &[name]);
     ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
     reply.list(request, filter_fields::CHECK, &source, |rows, row_key, _| {
@@ -43,7 +57,8 @@ pub fn checks(request: &Request, context: &Context<'_>, state: &State, reply: &m
 
 pub fn state(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let status = request.required_name("Missing check state")?;
-    ready!(reply.block_on_topic(request, state, Topic::Checks));
+    let nodes_index = state.topic_index(Topic::Nodes); // It also covers the services of the nodes.
+    ready!(block_on_checks(request, state, reply, nodes_index, Notification::Topic(Topic::Nodes as u8)));
     let source = ListSource::by_names(state, TableId::Checks, &[]);
     ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
     reply.list(request, filter_fields::CHECK, &source, |rows, row_key, record| {
@@ -66,12 +81,13 @@ pub fn service(request: &Request, context: &Context<'_>, state: &State, reply: &
     };
     let source = ListSource::by_names(state, TableId::Instances, &[name]);
     ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
+    let mut health_reader = HealthReader::default();
     reply.list(request, filter_fields::HEALTH, &source, |rows, row_key, _| {
         if let Some((node, service)) = state.instance(row_key)
             && matches_node_meta(request, &node)
             && matches_tags(request, &service)
             && context.can_read_instance(node.name, service.name)
-            && (!only_passing || instance_checks(state, node.name, service.id).all(|check| check.status == "passing"))
+            && (!only_passing || health_reader.read(state, node.name, service.id).is_healthy(true))
         {
             rows.add(|out| put_health(out, state, &node, &service));
         }
@@ -113,6 +129,6 @@ pub fn limit_checks<'a>(
 }
 
 /// Returns the checks that determine an instance's health: those of its node, followed by its own.
-pub fn instance_checks<'a>(state: &'a State, node: &str, service: &str) -> impl Iterator<Item = Check<'a>> + use<'a> {
+fn instance_checks<'a>(state: &'a State, node: &str, service: &str) -> impl Iterator<Item = Check<'a>> + use<'a> {
     state.service_checks(node, "").chain(state.service_checks(node, service))
 }

@@ -35,7 +35,7 @@ pub fn get(request: &Request, context: &Context<'_>, state: &State, reply: &mut 
     }
     context.require(Resource::Key, Access::ToRead, key)?;
     let Some(entry) = state.entry(key) else {
-        ready!(reply.block_on_missing(request, state.topic_index(Topic::Keys), &[Notification::Key(key)]));
+        ready!(reply.block_on_missing(request, state, Topic::Keys, Notification::Key(key)));
         reply.status = 404;
         return Ok(Progress::Done);
     };
@@ -72,7 +72,9 @@ fn block_on_prefix(request: &Request, context: &Context<'_>, state: &State, repl
     let Some((last_index, has_visible_key)) = reply.scan_max_index(&ListSource::keys(state, prefix), inspect) else {
         return (Progress::Continue, false);
     };
-    let index = match last_index.max(state.tombstone_index(prefix)) {
+    // Deleting an enclosing tree leaves no key under the prefix, so any key there is newer than that deletion.
+    let newest_index = if last_index == 0 { state.enclosing_tombstone_index(prefix) } else { last_index };
+    let index = match newest_index.max(state.tombstone_index(prefix)) {
         _ if prefix.is_empty() => state.topic_index(Topic::Keys),
         0 => state.topic_index(Topic::Keys),
         index => index,

@@ -27,6 +27,7 @@
 //! | | `acl`, `tokens`, `policies`, `identities`, `auth_methods`, `login`, `claims`, `archive`, `unsupported` |
 //! | | `queries`, `execute`, `prepared`, `query_permissions`, `query_templates` |
 //! | support for handlers | `prelude`, `permissions`, `host`, `lists`, `filter_fields`, `definitions` (of checks) |
+//! | | `instance_health` |
 //! | requests and responses | `request`, `context`, `reply`, `ops`, `progress`, `cursor`, `log_tail` |
 //! | basic types | `config`, `datacenters`, `pool`, `secrets`, `inbox`, `error`, `json`, `schema`, `records` |
 
@@ -54,6 +55,7 @@ mod health;
 mod host;
 mod identities;
 mod inbox;
+mod instance_health;
 mod json;
 mod kv;
 mod lists;

@@ -227,7 +227,7 @@ impl Reply {
     }
 
     /// Orders the records by the result of `rank`, and drops those for which it returns `None`. Call this method before `list`.
-    pub fn sort(&mut self, source: &ListSource<'_>, rank: impl Fn(&[u8]) -> Option<Rank>) -> Progress {
+    pub fn sort(&mut self, source: &ListSource<'_>, mut rank: impl FnMut(&[u8]) -> Option<Rank>) -> Progress {
         let ListCursor { next_key, sorted_rows, is_sorted, .. } = &mut self.cursor;
         if *is_sorted {
             return Progress::Done;

@@ -2,16 +2,12 @@
 
 use quorate_base::Nanos;
 use quorate_observe::recent_log::{self, LogLine};
-use quorate_wire::chunks::put_chunk;
 use tracing::Level;
 
 use crate::json::ObjectWriter;
 
 /// The interval at which the log is polled.
 pub const POLL_INTERVAL: Nanos = Nanos(200_000_000);
-
-/// New log lines are dropped while the client has at least this many bytes of unread output.
-const UNREAD_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug)]
 pub struct LogTail {
@@ -27,17 +23,14 @@ impl LogTail {
         LogTail { next_line, level, is_json }
     }
 
-    /// Appends the lines logged since the last call to `out`, as one HTTP chunk.
-    pub fn poll(&mut self, unread_bytes: usize, out: &mut Vec<u8>) {
+    /// Returns the lines logged since the last call.
+    pub fn poll(&mut self) -> Vec<u8> {
         let (next_line, new_lines) = recent_log::since(self.next_line);
         self.next_line = next_line;
+
         let mut text = Vec::new();
-        if unread_bytes < UNREAD_BYTES_MAX {
-            new_lines.iter().filter(|line| line.level <= self.level).for_each(|line| self.put_line(line, &mut text));
-        }
-        if !text.is_empty() {
-            put_chunk(out, &text);
-        }
+        new_lines.iter().filter(|line| line.level <= self.level).for_each(|line| self.put_line(line, &mut text));
+        text
     }
 
     fn put_line(&self, LogLine { level, time: timestamp, text }: &LogLine, out: &mut Vec<u8>) {

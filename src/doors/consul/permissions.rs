@@ -44,7 +44,7 @@ pub fn authorize<'a>(
         Resource::Acl | Resource::Keyring | Resource::Operator => context.require(resource, access, "")?,
         Resource::Agent if request.route.path == "/v1/agent/self" => {
             let node = request.param("node").map_or_else(|| context.host(request, state).name, Into::into);
-            context.require(resource, access, node)?
+            context.require(resource, access, state.stored_name(&node))?
         }
         // The other agent routes apply to the server itself.
         Resource::Agent => context.require(resource, access, context.local_name())?,

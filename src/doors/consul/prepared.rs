@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::datacenters::{CallPlan, Datacenters};
 use crate::error::{ApiError, server_error};
-use crate::health::instance_checks;
+use crate::instance_health::HealthReader;
 use crate::json::{JsonObject, put_value, to_json_text};
 use crate::query_templates::TemplateScope;
 use crate::records::{parse_fields, parse_uuid, put_query};
@@ -110,12 +110,21 @@ impl<'a> PreparedQuery<'a> {
         self.body["DNS"]["TTL"].as_str().unwrap_or_default()
     }
 
+    /// Returns the reader that `matches` needs.
+    pub fn health_reader(&self) -> HealthReader<'_> {
+        HealthReader::ignoring(self.service_list("IgnoreCheckIDs"))
+    }
+
     /// Whether an instance of the service belongs in the result.
-    pub fn matches(&self, state: &State, node: &Node<'_>, service: &Service<'_>) -> bool {
+    pub fn matches(
+        &self,
+        state: &State,
+        node: &Node<'_>,
+        service: &Service<'_>,
+        health_reader: &mut HealthReader<'_>,
+    ) -> bool {
         let criteria = &self.body["Service"];
         let only_passing = criteria["OnlyPassing"] == true;
-        let is_healthy = |status: &str| status == "passing" || !only_passing && status != "critical";
-        let mut checks = instance_checks(state, node.name, service.id);
         let has_meta = |key: &str, body: &str| {
             let Some(pairs) = criteria[key].as_object().filter(|pairs| !pairs.is_empty()) else { return true };
             let meta = &parse_fields(body)["Meta"];
@@ -127,8 +136,7 @@ impl<'a> PreparedQuery<'a> {
             |tag: &str| tag.strip_prefix('!').map_or_else(|| has_tag(tag), |excluded_tag| !has_tag(excluded_tag));
         // This server has no service mesh, so a query that asks for `Connect` instances matches nothing.
         criteria["Connect"] != true
-            && checks
-                .all(|check| is_healthy(check.status) || self.service_list("IgnoreCheckIDs").any(|id| id == check.id))
+            && health_reader.read(state, node.name, service.id).is_healthy(only_passing)
             && has_meta("NodeMeta", node.body)
             && has_meta("ServiceMeta", service.body)
             && self.service_list("Tags").all(is_selected)

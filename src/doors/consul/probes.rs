@@ -29,6 +29,7 @@ use quorate_realms::catalog::topics::Topic;
 use quorate_realms::catalog::{QUERY_STATE, State};
 use quorate_state::RealmId;
 
+use self::alias::AliasScan;
 use self::plan::ProbePlan;
 use self::tracker::{CheckTracker, ProbeSlots};
 use crate::config::{AclMode, Config};
@@ -51,8 +52,6 @@ const LEAVE_TIMEOUT: Nanos = Nanos(2_000_000_000);
 const CHECKS_PER_TURN: usize = 500;
 /// The maximum number of probe results in one command. This many fit into a command even with the longest names and outputs.
 const RESULTS_PER_COMMAND: usize = 100;
-/// The maximum number of alias checks evaluated in one turn. Evaluating an alias reads all checks of its target.
-const ALIASES_PER_TURN: usize = 32;
 
 /// A check's key in the catalog.
 type Key = Vec<u8>;
@@ -78,8 +77,9 @@ pub struct Maintainer {
     aliases: BTreeSet<Key>,
     /// The catalog index at which the aliases were last evaluated.
     aliases_index: u64,
-    /// While alias checks are being evaluated, the state that they are evaluated against and the key of the next one.
-    alias_scan: Option<(Arc<State>, Key)>,
+    alias_scan: Option<AliasScan>,
+    /// The number of the last command that carried results of aliases.
+    last_alias_write: u64,
     /// The number of probes started so far. It supplies each probe's sequence number.
     probe_count: u64,
     probe_slots: ProbeSlots,
@@ -107,6 +107,10 @@ fn split_key(key: &[u8]) -> (&str, &str) {
     std::str::from_utf8(key).ok().and_then(|key| key.split_once('\0')).unwrap_or_default()
 }
 
+fn truncate_output(output: &str) -> &str {
+    &output[..output.floor_char_boundary(OUTPUT_MAX + 512)]
+}
+
 impl Maintainer {
     /// Schedules an immediate poll of the catalog. Called when the cluster view changes.
     pub fn wake(&mut self) {
@@ -117,7 +121,7 @@ impl Maintainer {
         if config.leave_requested.load(Ordering::Acquire) {
             return self.stop_deadline.unwrap_or(Nanos(0));
         }
-        if self.scan.is_some() || self.alias_scan.is_some() || config.probe_results.has_results() {
+        if self.scan.is_some() || self.can_evaluate_aliases() || config.probe_results.has_results() {
             return Nanos(0);
         }
         let next_probe_at = self.probe_queue.first().map_or(Nanos::MAX, |(time, _)| *time);
@@ -132,7 +136,7 @@ impl Maintainer {
         let updates = results.into_iter().filter_map(|result| self.on_probe_result(now, result)).collect();
         self.write_results(updates, sessions);
         self.continue_scan(now, config);
-        self.evaluate_aliases(now, config, sessions);
+        self.evaluate_aliases(now, sessions);
         self.start_due_probes(now, config);
         if !self.is_polling && self.next_poll <= now {
             self.next_poll = now.plus(POLL_INTERVAL);
@@ -191,8 +195,8 @@ impl Maintainer {
         }
         let change_index = state.topic_index(Topic::Checks).max(state.topic_index(Topic::Services));
         if self.alias_scan.is_none() && std::mem::replace(&mut self.aliases_index, change_index) != change_index {
-            self.alias_scan = Some((state.clone(), Key::new()));
-            self.evaluate_aliases(now, config, sessions);
+            self.alias_scan = Some(AliasScan::new(state.clone(), config.acl_mode != AclMode::Off));
+            self.evaluate_aliases(now, sessions);
         }
     }
 
@@ -330,18 +334,36 @@ impl Maintainer {
         Some((result.key, status, output))
     }
 
-    fn evaluate_aliases<S>(&mut self, now: Nanos, config: &Config, sessions: &mut impl SessionAccess<S>) {
-        let Some((state, start_key)) = self.alias_scan.take() else { return };
-        let (mut updates, mut rest) = (Vec::new(), self.aliases.range(start_key..));
-        for key in rest.by_ref().take(ALIASES_PER_TURN) {
+    /// Whether a pass over the aliases can go on. It waits for its last command, so that its results cannot crowd out the writes
+    /// of clients.
+    fn can_evaluate_aliases(&self) -> bool {
+        self.alias_scan.is_some() && self.completed_writes >= self.last_alias_write
+    }
+
+    /// Continues the pass over the aliases for one turn, and writes at most one command.
+    fn evaluate_aliases<S>(&mut self, now: Nanos, sessions: &mut impl SessionAccess<S>) {
+        let can_evaluate = self.can_evaluate_aliases();
+        let Some(mut scan) = self.alias_scan.take_if(|_| can_evaluate) else { return };
+        scan.begin_turn();
+
+        let mut updates = Vec::new();
+        for key in self.aliases.range(std::mem::take(&mut scan.next_key)..) {
             let Some(tracker) = self.trackers.get_mut(key) else { continue };
-            let Some((node, service)) = tracker.plan.alias.clone() else { continue };
-            let (status, output) =
-                alias::evaluate(&state, split_key(key), &node, &service, config.acl_mode != AclMode::Off);
-            updates.extend(tracker.record(now, status, &output).map(|(status, output)| (key.clone(), status, output)));
+            let Some((node, service)) = &tracker.plan.alias else { continue };
+            let result = (updates.len() < RESULTS_PER_COMMAND).then(|| scan.evaluate(split_key(key), node, service));
+            let Some((status, output)) = result.flatten() else {
+                scan.next_key = key.clone();
+                self.alias_scan = Some(scan);
+                break;
+            };
+            let update = tracker.record(now, status, truncate_output(&output));
+            updates.extend(update.map(|(status, output)| (key.clone(), status, output)));
         }
-        self.alias_scan = rest.next().map(|next| (state, next.clone()));
-        self.write_results(updates, sessions);
+
+        if !updates.is_empty() {
+            self.write_results(updates, sessions);
+            self.last_alias_write = self.submitted_writes;
+        }
     }
 
     fn write_results<S>(&mut self, updates: Vec<(Key, String, String)>, sessions: &mut impl SessionAccess<S>) {
@@ -351,7 +373,7 @@ impl Maintainer {
             for (key, status, output) in updates {
                 self.trackers.get_mut(key).into_iter().for_each(|tracker| tracker.last_command = self.submitted_writes);
                 let (node, id) = split_key(key);
-                let output = &output[..output.floor_char_boundary(OUTPUT_MAX + 512)];
+                let output = truncate_output(output);
                 ops.push(&Op::ProbeResult(&self.local_name, node, Check { id, status, output, ..Check::default() }));
             }
             sessions.with_door_context(|cx| write_ops(cx, TOKEN_PROBE_RESULTS, &ops.payload));

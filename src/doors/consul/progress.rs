@@ -16,7 +16,7 @@ pub enum Progress {
     Wait(Vec<u8>),
     /// The handler has done as much as one turn allows. Call it again with the same reply and state. See the module `lists`.
     Continue,
-    /// Stream the server's log until the client disconnects.
+    /// Like `Repeat`, but send the lines that the server has logged since the handler's first call.
     StreamLog(LogTail),
     /// Send the body as one chunk of an endless response, and call the handler again after this interval.
     Repeat(Nanos),

@@ -23,10 +23,8 @@ impl<'a> TemplateScope<'a> {
     pub fn new(template: &Value, prefix: &'a str, name: &'a str) -> Result<TemplateScope<'a>, String> {
         let pattern = template["Regexp"].as_str().unwrap_or_default();
         let pattern = pattern::compile(pattern).map_err(|error| format!("Bad Regexp: {error}"))?;
-        let captures = pattern.captures(name);
-        let groups =
-            captures.iter().flat_map(|captures| captures.iter()).map(|group| group.map_or("", |group| group.as_str()));
-        Ok(TemplateScope { prefix, name, capture_groups: groups.collect(), expanded_bytes: Cell::new(0) })
+        let capture_groups = pattern.captures(name).unwrap_or_default();
+        Ok(TemplateScope { prefix, name, capture_groups, expanded_bytes: Cell::new(0) })
     }
 
     fn value(&self, expression: &str) -> Option<&'a str> {

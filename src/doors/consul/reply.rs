@@ -40,7 +40,7 @@ pub struct Reply {
     index: Option<u64>,
     /// Whether `index` can decrease. See `block_on_unordered`.
     is_unordered: bool,
-    /// Whether the requested record does not exist.
+    /// Whether the requested record does not exist, and did not exist at the index that the client has seen.
     pub is_missing: bool,
     /// Work that the handler has done beyond what the body's length reflects. The caller charges it to the turn through
     /// `Cx::spend`.
@@ -148,12 +148,21 @@ impl Reply {
         self.index = Some(index);
     }
 
-    /// Like `block_on`, for a record that does not exist. A query that is waiting for the record's creation keeps waiting, even
-    /// if `index` has grown.
-    pub fn block_on_missing(&mut self, request: &Request, index: u64, notifications: &[Notification<'_>]) -> Progress {
-        self.is_missing = true;
+    /// Like `block_on`, for a record of `topic` that does not exist. A query that is waiting for the record's creation keeps
+    /// waiting, even if the topic's index has grown.
+    pub fn block_on_missing(
+        &mut self,
+        request: &Request,
+        state: &State,
+        topic: Topic,
+        notification: Notification<'_>,
+    ) -> Progress {
+        // If this node lags behind the client's index, the client may have seen the record, and then waits for its deletion.
+        self.is_missing = state.index().max(1) >= request.index;
+
+        let index = state.topic_index(topic);
         let index = if request.was_missing && !request.is_wait_over { request.index.min(index) } else { index };
-        self.block_on(request, index, notifications)
+        self.block_on(request, index, &[notification])
     }
 
     /// Replaces the status and body with an error. The headers set so far are kept.

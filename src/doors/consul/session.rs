@@ -48,6 +48,8 @@ pub struct Session {
     should_close: bool,
     /// Whether a streaming response has started.
     is_streaming: bool,
+    /// The position in the server's log, if the response streams that log.
+    log_tail: Option<LogTail>,
     /// When the first bytes of the incomplete request arrived, or 0 if no request is incomplete.
     request_started_at: Nanos,
     /// Set if the request's body is a snapshot that has not been read yet.
@@ -79,8 +81,6 @@ enum Pending {
     Restoring(Box<Restore>),
     /// Waiting for a command with records of an uploaded snapshot to be applied.
     Staged(Box<Restore>),
-    /// Streaming log lines until the client disconnects.
-    LogStream(Box<LogTail>),
     /// Waiting to send the next part of a streaming response.
     Repeat(Box<Request>),
     /// Waiting for a remote datacenter. The `Reply` is sent if that datacenter does not respond.
@@ -97,6 +97,7 @@ impl Session {
             pending: Pending::Idle,
             should_close: false,
             is_streaming: false,
+            log_tail: None,
             request_started_at: Nanos(0),
             upload: None,
         }
@@ -104,7 +105,7 @@ impl Session {
 
     pub(crate) fn usage(&self, blocking_queries: &BlockingQueries) -> Usage {
         let (request_bytes, responses) = match &self.pending {
-            Pending::Idle | Pending::LogStream(_) | Pending::Blocked(..) => (0, 0),
+            Pending::Idle | Pending::Blocked(..) => (0, 0),
             Pending::Leader(request)
             | Pending::State(request)
             | Pending::Outcome(request, _)

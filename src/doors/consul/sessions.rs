@@ -125,11 +125,10 @@ pub fn destroy(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult
 pub fn info(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let id = parse_uuid(request.required_name("Missing session")?);
     let entry = id.and_then(|id| Some((id, state.session(&id)?)));
-    let (index, notifications) = (state.topic_index(Topic::Sessions), [Notification::Topic(Topic::Sessions as u8)]);
-    match entry {
-        Some(_) => ready!(reply.block_on(request, index, &notifications)),
-        None => ready!(reply.block_on_missing(request, index, &notifications)),
-    }
+    ready!(match entry {
+        Some(_) => reply.block_on_topic(request, state, Topic::Sessions),
+        None => reply.block_on_missing(request, state, Topic::Sessions, Notification::Topic(Topic::Sessions as u8)),
+    });
     let entry = entry.filter(|(_, session)| context.can_read(Resource::Session, session.node));
     put_list(&mut reply.body, entry, |out, (id, session)| put_session(out, &id, &session));
     Ok(Progress::Done)

@@ -16,7 +16,9 @@ use crate::world::World;
 
 mod agent;
 mod archive;
+mod blocking;
 pub mod dns;
+mod expensive;
 mod limits;
 mod lists;
 mod malformed;

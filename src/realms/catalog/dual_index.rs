@@ -71,3 +71,21 @@ pub fn entries_after(table: &Table, threshold: u64) -> impl Iterator<Item = (u64
 pub fn max_number(table: &Table, prefix: &[u8]) -> u64 {
     table.scan_prefix(&forward_key(prefix)).map(|(_, value)| decode_number(value)).max().unwrap_or(0)
 }
+
+/// The largest number among the keys that are prefixes of `key`.
+pub fn max_number_of_prefixes(table: &Table, key: &[u8]) -> u64 {
+    let target = forward_key(key);
+    let (mut prefix_len, mut max) = (1, 0);
+    // Each lookup skips the prefixes that the table cannot contain.
+    while let Some(prefix) = target.get(..prefix_len)
+        && let Some((found_key, value)) = table.first_from(prefix)
+        && found_key.starts_with(prefix)
+    {
+        let shared_len = found_key.to_vec().iter().zip(&target).take_while(|(a, b)| a == b).count();
+        if shared_len == found_key.len() {
+            max = max.max(decode_number(value));
+        }
+        prefix_len = shared_len + 1;
+    }
+    max
+}

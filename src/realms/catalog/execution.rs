@@ -70,6 +70,8 @@ pub(super) struct Execution {
     /// During a restore, the index that the catalog will have afterwards. Otherwise 0.
     pub restored_index: u64,
     pub wall_ms: u64,
+    /// The feature level at which the command is applied.
+    pub level: u16,
     /// The client whose permissions apply to this command, or `None` if no permissions are checked.
     caller: Option<Caller>,
     pub has_changed: bool,
@@ -166,6 +168,7 @@ impl Catalog {
             index,
             now: ctx.ticks,
             wall_ms: ctx.wall_ms,
+            level: ctx.level,
             notifications,
             steps,
             results,

@@ -9,6 +9,7 @@ use super::state::topic_key;
 use super::tables::{TableId, is_valid_name, key};
 use super::topics::{Notification, Topic};
 use super::{Catalog, SERVER_SERVICE};
+use crate::level::LOCKS_LEVEL;
 
 impl Catalog {
     pub(super) fn apply_service_op(&mut self, verb: Verb, node: &str, requested_service: Service<'_>) -> OpOutcome {
@@ -173,6 +174,11 @@ impl Catalog {
         self.state.put(TableId::ChecksByService, &key(&[node, check.service, check.id]), &[]);
         self.mark_changed(Topic::Checks);
         self.mark_check_changed(node, check.service);
+        if let Some(old_check) = old_check.filter(|old_check| old_check.service != check.service)
+            && self.execution.level >= LOCKS_LEVEL
+        {
+            self.mark_check_changed(node, old_check.service);
+        }
         self.update_deregister_timer(node, &check);
         if old_check.map_or("", |old_check| old_check.probe) != check.probe {
             self.mark_changed(Topic::Probes);

@@ -115,6 +115,11 @@ impl State {
         deletion_indexes[0].max(deletion_indexes[1]).max(self.reaped_index)
     }
 
+    /// The index of the last deletion of a whole tree that contains this prefix, or 0 if there is none.
+    pub fn enclosing_tombstone_index(&self, prefix: &[u8]) -> u64 {
+        dual_index::max_number_of_prefixes(self.table(TableId::Tombstones), &tombstone_key(prefix, true))
+    }
+
     /// The index up to which tombstones may have been discarded.
     pub fn reaped_index(&self) -> u64 {
         self.reaped_index

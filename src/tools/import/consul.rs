@@ -56,9 +56,9 @@ fn read_snapshot(path: &Path, importer: Importer) -> Result<(Catalog, Importer)>
     let mut buf = vec![0; 64 << 10];
     while let length @ 1.. = file.read(&mut buf)? {
         reader.feed(&buf[..length])?;
-        reader.importer.take_chunk(1).into_iter().for_each(|ops| import.add_slice(&ops));
+        std::iter::from_fn(|| reader.importer.take_chunk(1)).for_each(|ops| import.add_slice(&ops));
     }
     reader.verify()?;
-    reader.importer.take_chunk(1).into_iter().for_each(|ops| import.add_slice(&ops));
+    std::iter::from_fn(|| reader.importer.take_chunk(1)).for_each(|ops| import.add_slice(&ops));
     Ok((import.finish(reader.importer.last_index), reader.importer))
 }

@@ -211,7 +211,7 @@ pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut
         let Some(check) = Check::open(record).filter(|check| check.id != SERF_CHECK_ID) else { return };
         let service = state.service(&host.name, check.service).unwrap_or_default();
         let is_visible = match service.name {
-            "" => context.can_read(Resource::Node, &host.name),
+            "" => context.can_read(Resource::Node, state.stored_name(&host.name)),
             name => context.can_read(Resource::Service, name),
         };
         if is_visible {

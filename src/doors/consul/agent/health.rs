@@ -36,13 +36,48 @@ impl Health {
     }
 }
 
-/// Returns the checks of a service instance and of its node, except `serfHealth`.
-fn service_checks<'a>(state: &'a State, node: &str, service: &str) -> impl Iterator<Item = Check<'a>> + use<'a> {
-    health::instance_checks(state, node, service).filter(|check| check.id != SERF_CHECK_ID)
+/// Returns the checks of a service instance, or those of the node if `service` is empty. Omits `serfHealth`.
+fn own_checks<'a>(state: &'a State, node: &str, service: &str) -> impl Iterator<Item = Check<'a>> + use<'a> {
+    state.service_checks(node, service).filter(|check| check.id != SERF_CHECK_ID)
 }
 
-fn aggregated_health(state: &State, node: &str, service: &str) -> Health {
-    service_checks(state, node, service).map(|check| Health::from_check(&check)).max().unwrap_or(Health::Passing)
+fn worst_health(state: &State, node: &str, service: &str) -> Health {
+    own_checks(state, node, service).map(|check| Health::from_check(&check)).max().unwrap_or(Health::Passing)
+}
+
+/// The node whose services a response describes.
+struct HostHealth<'a> {
+    state: &'a State,
+    node: &'a str,
+    /// The worst health among the node's own checks.
+    health: Health,
+    /// Whether the caller may read the node's own checks.
+    is_readable: bool,
+}
+
+impl<'a> HostHealth<'a> {
+    fn new(context: &Context<'_>, state: &'a State, node: &'a str) -> HostHealth<'a> {
+        let is_readable = context.authorizer.allows(Resource::Node, Access::ToRead, state.stored_name(node).as_bytes());
+        HostHealth { state, node, health: worst_health(state, node, ""), is_readable }
+    }
+
+    fn health_of(&self, service: &Service<'_>) -> Health {
+        self.health.max(worst_health(self.state, self.node, service.id))
+    }
+
+    fn put_service(&self, out: &mut Vec<u8>, context: &Context<'_>, service: &Service<'_>) {
+        let HostHealth { state, node, .. } = *self;
+        let mut object = ObjectWriter::begin(out);
+        object.text("AggregatedStatus", self.health_of(service).name());
+        services::put_agent_service(object.field("Service"), context, service, "");
+
+        let node_checks = self.is_readable.then(|| own_checks(state, node, "")).into_iter().flatten();
+        let checks = health::limit_checks(node, service, node_checks.chain(own_checks(state, node, service.id)));
+        put_list(object.field("Checks"), checks, |out, check| {
+            put_check(out, node, &check, if check.service.is_empty() { "" } else { service.name }, service.tags);
+        });
+        object.end();
+    }
 }
 
 /// Completes the response with a status code, and puts `reason` into `X-Consul-Reason`. If the client wants plain text, `reason`
@@ -68,8 +103,10 @@ pub fn by_id(request: &Request, context: &Context<'_>, state: &State, reply: &mu
         return set_status(request, reply, 404, format!("ServiceId {id} not found"));
     };
     context.require(Resource::Service, Access::ToRead, service.name)?;
-    let health = aggregated_health(state, &host.name, service.id);
-    put_service_health(&mut reply.body, context, state, &host.name, &service);
+
+    let host = HostHealth::new(context, state, &host.name);
+    let health = host.health_of(&service);
+    host.put_service(&mut reply.body, context, &service);
     set_status(request, reply, health.http_status(), health.name().into())
 }
 
@@ -84,31 +121,23 @@ pub fn by_name(request: &Request, context: &Context<'_>, state: &State, reply: &
         return Err(server_error("Missing service Name"));
     }
     context.require(Resource::Service, Access::ToRead, &*name)?;
-    let instances: Vec<_> =
-        state.node_services(&host.name).filter(|service| service.name.eq_ignore_ascii_case(&name)).collect();
+
+    // The lookup ignores case but ACL rules do not, so each instance needs a check under its own spelling.
+    let instances = state.node_services(&host.name).filter(|service| service.name.eq_ignore_ascii_case(&name));
+    let instances: Vec<_> = instances.filter(|instance| context.can_read(Resource::Service, instance.name)).collect();
+    let host = HostHealth::new(context, state, &host.name);
     put_list(&mut reply.body, &instances, |out, service| {
         if out.len() <= RESPONSE_MAX {
-            put_service_health(out, context, state, &host.name, service);
+            host.put_service(out, context, service);
         }
     });
     if reply.body.len() > RESPONSE_MAX {
         return Err(server_error("the response is too large; use /v1/health/service/NAME"));
     }
-    match instances.iter().map(|service| aggregated_health(state, &host.name, service.id)).max() {
+    match instances.iter().map(|service| host.health_of(service)).max() {
         Some(health) => set_status(request, reply, health.http_status(), health.name().into()),
         None => set_status(request, reply, 404, format!("ServiceName {name} Not Found")),
     }
-}
-
-fn put_service_health(out: &mut Vec<u8>, context: &Context<'_>, state: &State, node: &str, service: &Service<'_>) {
-    let mut object = ObjectWriter::begin(out);
-    object.text("AggregatedStatus", aggregated_health(state, node, service.id).name());
-    services::put_agent_service(object.field("Service"), context, service, "");
-    let checks = health::limit_checks(node, service, service_checks(state, node, service.id));
-    put_list(object.field("Checks"), checks, |out, check| {
-        put_check(out, node, &check, if check.service.is_empty() { "" } else { service.name }, service.tags);
-    });
-    object.end();
 }
 
 /// The `Definition` of every check in these responses. It is always empty.

@@ -1,10 +1,11 @@
 //! Converts a snapshot's records into catalog operations. Unsupported records are counted and skipped.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::{AutopilotConfig, Entry};
 use quorate_realms::catalog::{SERF_CHECK_ID, SERVER_SERVICE};
+use quorate_state::PAYLOAD_MAX;
 use quorate_wire::msgpack::Value;
 use serde_json::Value as Json;
 
@@ -22,7 +23,14 @@ use crate::records::parse_uuid;
 use crate::schema;
 use crate::sessions::with_session;
 
+/// The maximum size in bytes of a chunk of operations. The command that stages a chunk also holds two numbers.
+const CHUNK_BYTES_MAX: usize = PAYLOAD_MAX - 2 * size_of::<u64>();
+/// The deepest JSON that `serde_json` parses. The door could not read a deeper record from the catalog.
+const JSON_DEPTH_MAX: usize = 127;
+
 pub struct Importer {
+    /// The chunks that precede `ops`. A small part of an archive can expand to several of them.
+    full_chunks: VecDeque<Vec<u8>>,
     ops: Ops,
     datacenter: String,
     /// The node names of this cluster's servers. If the snapshot has a node of the same name, that node becomes the server's.
@@ -47,6 +55,7 @@ impl Importer {
         with_sessions: bool,
     ) -> Importer {
         Importer {
+            full_chunks: VecDeque::new(),
             ops: Ops::without_header(),
             datacenter: datacenter.into(),
             server_names,
@@ -58,8 +67,11 @@ impl Importer {
         }
     }
 
-    /// Takes the encoded operations buffered so far, if they amount to at least `bytes_min` bytes.
+    /// Takes the next chunk of encoded operations, if at least `bytes_min` bytes are buffered. A chunk fits into one command.
     pub fn take_chunk(&mut self, bytes_min: usize) -> Option<Vec<u8>> {
+        if let Some(chunk) = self.full_chunks.pop_front() {
+            return Some(chunk);
+        }
         let has_enough = !self.ops.payload.is_empty() && self.ops.payload.len() >= bytes_min;
         has_enough.then(|| std::mem::take(&mut self.ops.payload))
     }
@@ -91,7 +103,11 @@ impl Importer {
             35..=40 => "peers",
             _ => "others",
         };
-        let is_imported = match acl_records::acl_kind(kind) {
+        let record_start = self.ops.payload.len();
+        // The catalog stores the service or check of a registration without the object that encloses it.
+        let depth_max = JSON_DEPTH_MAX + usize::from(kind == REGISTRATION);
+        let is_converted = match acl_records::acl_kind(kind) {
+            _ if value.depth() > depth_max => false,
             Some(acl_kind) => {
                 self.observe_index(value.get("ModifyIndex").as_u64());
                 acl_records::import(acl_kind, value, &self.datacenter, &mut self.ops).is_some()
@@ -99,8 +115,24 @@ impl Importer {
             None if kind == KEY => self.import_key(value),
             None => self.import_object(kind, value.to_json()),
         };
-        let counts = if is_imported { &mut self.imported } else { &mut self.skipped };
+        let fits = self.end_record(record_start);
+        let counts = if is_converted && fits { &mut self.imported } else { &mut self.skipped };
         *counts.entry(label).or_default() += 1;
+    }
+
+    /// Moves the operations from the offset `start` on to a new chunk if the current one is full. Drops them and returns false if
+    /// no chunk can hold them.
+    fn end_record(&mut self, start: usize) -> bool {
+        let payload = &mut self.ops.payload;
+        if payload.len() - start > CHUNK_BYTES_MAX {
+            payload.truncate(start);
+            return false;
+        }
+        if payload.len() > CHUNK_BYTES_MAX {
+            let record_ops = payload.split_off(start);
+            self.full_chunks.push_back(std::mem::replace(payload, record_ops));
+        }
+        true
     }
 
     fn set_indexes(&mut self, create: u64, modify: u64) {

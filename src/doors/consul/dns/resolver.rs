@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_base::{Nanos, Rng, parse_duration_or_zero};
 use quorate_realms::catalog::acl::AclKind;
-use quorate_realms::catalog::records::{CRITICAL, Check, Node, Service};
+use quorate_realms::catalog::records::{Node, Service};
 use quorate_realms::catalog::rules::{Access, Resource};
 use quorate_realms::catalog::topics::Topic;
 use quorate_realms::catalog::{SERVER_SERVICE, State};
@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::types::{Config, Host, Instance, Lookup, LookupResult};
 use crate::coordinates::Point;
-use crate::health::instance_checks;
+use crate::instance_health::{HealthReader, InstanceHealth};
 use crate::prepared::PreparedQuery;
 use crate::records::parse_fields;
 
@@ -122,12 +122,14 @@ impl Resolver {
 
     /// The healthy instances of a service.
     fn instances(&mut self, name: &str, state: &State, config: &Config, now: Nanos) -> &[Instance] {
-        let is_healthy =
-            |check: &Check<'_>| check.status != CRITICAL && !(config.only_passing && check.status != "passing");
         get_or_build(&mut self.services, name, now, state.service_index(name), || {
             let (mut scan_count, mut last_host) = (0, Host::default());
             let records = state.instances(name).inspect(|_| scan_count += 1);
-            let build = |(node, service)| build_instance(state, &node, &service, &mut last_host, is_healthy);
+            let mut health_reader = HealthReader::default();
+            let build = |(node, service): (Node<'_>, Service<'_>)| {
+                let health = health_reader.read(state, node.name, service.id);
+                health.is_healthy(config.only_passing).then(|| build_instance(&node, &service, health, &mut last_host))
+            };
             (records.filter_map(build).collect(), scan_count)
         })
     }
@@ -151,9 +153,15 @@ impl Resolver {
         let instances = get_or_build(&mut self.queries, name, now, change_index, || {
             let (mut scan_count, mut last_host) = (0, Host::default());
             let instances = state.instances(prepared_query.service()).inspect(|_| scan_count += 1);
-            let matches = instances.filter(|(node, service)| prepared_query.matches(state, node, service));
-            let results =
-                matches.filter_map(|(node, service)| build_instance(state, &node, &service, &mut last_host, |_| true));
+            let mut query_reader = prepared_query.health_reader();
+            let matches =
+                instances.filter(|(node, service)| prepared_query.matches(state, node, service, &mut query_reader));
+
+            // The checks that the query ignores still determine the weight of an instance.
+            let mut health_reader = HealthReader::default();
+            let results = matches.map(|(node, service)| {
+                build_instance(&node, &service, health_reader.read(state, node.name, service.id), &mut last_host)
+            });
             let mut results: Vec<Instance> = results.collect();
             if let Some(near) = &near {
                 // Nonnegative floats sort like their bit patterns.
@@ -219,28 +227,14 @@ fn memory_bytes(instances: &[Instance]) -> usize {
     strings.chain(meta).map(|text| 2 * size_of::<String>() + text.len()).sum()
 }
 
-/// Builds an instance, or returns `None` if one of its checks is unhealthy. `last_host` holds the host of the previous instance,
-/// and is reused if this instance is on the same node.
-fn build_instance(
-    state: &State,
-    node: &Node<'_>,
-    service: &Service<'_>,
-    last_host: &mut Host,
-    is_healthy: impl Fn(&Check<'_>) -> bool,
-) -> Option<Instance> {
-    let mut has_warning = false;
-    for check in instance_checks(state, node.name, service.id) {
-        if !is_healthy(&check) {
-            return None;
-        }
-        has_warning |= check.status == "warning";
-    }
+/// Builds an instance. `last_host` holds the host of the previous instance, and is reused if this instance is on the same node.
+fn build_instance(node: &Node<'_>, service: &Service<'_>, health: InstanceHealth, last_host: &mut Host) -> Instance {
     let tags = serde_json::from_str(service.tags).unwrap_or_default();
     if last_host.node != node.name {
         *last_host = build_host(node);
     }
     let fields = parse_fields(service.body).into();
-    Some(Instance { tags, ..Instance::new(last_host.clone(), service.name, &fields, has_warning) })
+    Instance { tags, ..Instance::new(last_host.clone(), service.name, &fields, health.has_warning) }
 }
 
 fn build_host(node: &Node<'_>) -> Host {

@@ -183,13 +183,6 @@ impl Session {
                 let result = handler(&request, &context, &mut reply);
                 self.finish(edge, cx, request, reply, result);
             }
-            // After compiling one event's regular expression, read the state again. That lets other clients run between
-            // compilations.
-            (Action::Read(_), Some(state))
-                if request.route.permission.0 == Resource::Event && crate::events::compile_next(state) =>
-            {
-                self.read_state(cx, request, Consistency::Local);
-            }
             (Action::Read(handler), Some(state)) => {
                 let result = crate::long_response::run_step(
                     state,
@@ -275,18 +268,10 @@ impl Session {
             Ok(Progress::Done | Progress::Continue) => {}
             Err(error) => reply.set_error(error),
             Ok(Progress::StreamLog(tail)) => {
-                Reply::begin_stream(self.acl_mode, cx.out());
-                self.pending = Pending::LogStream(tail.into());
-                return cx.set_alarm(cx.now.plus(log_tail::POLL_INTERVAL));
+                let lines = self.log_tail.get_or_insert(tail).poll();
+                return self.continue_stream(cx, request, &lines, log_tail::POLL_INTERVAL);
             }
-            Ok(Progress::Repeat(interval)) => {
-                if !std::mem::replace(&mut self.is_streaming, true) {
-                    Reply::begin_stream(self.acl_mode, cx.out());
-                }
-                put_chunk(cx.out(), &reply.body);
-                self.pending = Pending::Repeat(request);
-                return cx.set_alarm(cx.now.plus(interval));
-            }
+            Ok(Progress::Repeat(interval)) => return self.continue_stream(cx, request, &reply.body, interval),
             Ok(Progress::Forward(calls)) => {
                 let handle = edge.config.datacenters.start(*calls, &request.token, self.remote_ip, cx.now);
                 return self.await_forwarded(edge, cx, Box::new((handle, *request, reply)));
@@ -305,6 +290,18 @@ impl Session {
             }
         }
         self.respond(cx, &request, &reply, &mut edge.compressor);
+    }
+
+    /// Sends a part of an endless response. The request is authorized and run again after `interval`.
+    fn continue_stream(&mut self, cx: &mut Cx<'_>, request: Box<Request>, part: &[u8], interval: Nanos) {
+        if !std::mem::replace(&mut self.is_streaming, true) {
+            Reply::begin_stream(self.acl_mode, cx.out());
+        }
+        if !part.is_empty() {
+            put_chunk(cx.out(), part);
+        }
+        self.pending = Pending::Repeat(request);
+        cx.set_alarm(cx.now.plus(interval));
     }
 
     /// Queues a response that takes several turns. The door calls `continue_long_response` whenever a turn has time left.
@@ -329,11 +326,13 @@ impl Session {
             return self.pending = Pending::LongResponse(long_response);
         }
         let result = long_response.step(&edge.config, cx.cluster_view());
-        cx.spend(SLICE_WORK);
+        cx.spend(SLICE_WORK + std::mem::take(&mut long_response.reply.work));
         let is_last = !matches!(result, Ok(Progress::Continue));
         if is_last && long_response.encoding.is_none() {
             let LongResponse { request, reply, .. } = *long_response;
-            return self.finish(edge, cx, request, reply, result);
+            self.finish(edge, cx, request, reply, result);
+            // The handler has read one state for several turns. If the query now waits, it may have missed a change already.
+            return self.group().into_iter().for_each(|group| edge.blocking_queries.wake_group(group));
         }
         if result.is_err() {
             return cx.close("the rest of the response cannot be read");

@@ -174,11 +174,6 @@ impl Session {
                 self.reject_and_close(cx, &ApiError::unrouted(408, "timed out waiting for the rest of the request"));
             }
             Pending::Restoring(restore) => self.check_upload_progress(cx, restore),
-            Pending::LogStream(mut tail) => {
-                tail.poll(cx.out_len(), cx.out());
-                cx.set_alarm(cx.now.plus(log_tail::POLL_INTERVAL));
-                self.pending = Pending::LogStream(tail);
-            }
             Pending::Repeat(request) if cx.out_len() == 0 => self.read_state(cx, request, Consistency::Local),
             Pending::Repeat(request) => {
                 self.pending = Pending::Repeat(request);

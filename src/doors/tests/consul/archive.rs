@@ -252,3 +252,45 @@ fn a_key_with_a_ttl_expires_unless_it_is_rewritten() {
         assert_eq!(list_keys(&mut world), expected_keys, "after {seconds} more seconds");
     }
 }
+
+/// Saves a snapshot, and restores it in a new cluster with a single upload. Returns that cluster and a connection to it.
+fn copy_by_snapshot(source: &mut World, conn: ConnId) -> (World, ConnId) {
+    source.send_bytes(conn, b"GET /v1/snapshot HTTP/1.0\r\n\r\n");
+    source.run_until_idle();
+    let response = source.take_bytes(conn);
+    let body_start = response.windows(4).position(|part| part == b"\r\n\r\n").expect("a head") + 4;
+
+    let (mut target, conn) = setup();
+    send_restore_head(&mut target, conn, &response[body_start..]);
+    target.send_bytes(conn, &response[body_start..]);
+    let (status, error, _) = parse(&receive(&mut target, conn));
+    assert_eq!((status, &error[..]), (200, ""));
+    (target, conn)
+}
+
+#[test]
+fn a_snapshot_with_the_deepest_accepted_json_is_restored() {
+    let (mut source, conn) = setup();
+    let register = |world: &mut World, depth: usize| {
+        let config = format!("{}{}", "[".repeat(depth), "]".repeat(depth));
+        let body = format!(r#"{{"Name":"deep","Kind":"connect-proxy","Proxy":{config}}}"#);
+        call(world, conn, "PUT /v1/agent/service/register", &body).0
+    };
+    assert_eq!([register(&mut source, 126), register(&mut source, 127)], [200, 400]);
+    let service = call(&mut source, conn, "GET /v1/catalog/service/deep", "").1;
+    assert!(service.contains(&"[".repeat(126)));
+
+    let (mut target, conn) = copy_by_snapshot(&mut source, conn);
+    assert_eq!(call(&mut target, conn, "GET /v1/catalog/service/deep", "").1, service);
+}
+
+/// A few kilobytes of this archive expand to more than a command can hold.
+#[test]
+fn a_snapshot_of_values_that_compress_well_is_restored() {
+    let (mut source, conn) = setup();
+    let value = "x".repeat(500_000);
+    (0..10).for_each(|key| assert_eq!(call(&mut source, conn, &format!("PUT /v1/kv/{key}"), &value).1, "true"));
+
+    let (mut target, conn) = copy_by_snapshot(&mut source, conn);
+    (0..10).for_each(|key| assert!(call(&mut target, conn, &format!("GET /v1/kv/{key}?raw"), "").1 == value));
+}

@@ -218,3 +218,60 @@ fn responses_from_other_datacenters_share_a_budget() {
     drop(probes);
     assert_eq!(budget.used(), 0);
 }
+
+/// Creates a token with these rules and the secret `TENANT`. Returns its accessor id.
+fn create_tenant(world: &mut World, conn: ConnId, rules: &str) -> String {
+    call(world, conn, "root", "PUT /v1/acl/policy", &json!({ "Name": "tenant", "Rules": rules }).to_string());
+    let token = json!({ "SecretID": TENANT, "Policies": [{ "Name": "tenant" }] });
+    let (_, token) = call(world, conn, "root", "PUT /v1/acl/token", &token.to_string());
+    super::parse_json(&token)["AccessorID"].as_str().unwrap().into()
+}
+
+#[test]
+fn a_deny_rule_protects_a_record_under_every_spelling() {
+    let (mut world, conn) = setup_with(super::acl_config());
+    let rules = ["service", "node", "agent"]
+        .map(|kind| format!("{kind}_prefix \"\" {{ policy = \"read\" }}\n{kind} \"vault\" {{ policy = \"deny\" }}\n"));
+    create_tenant(&mut world, conn, &rules.concat());
+    for service in [json!({ "Service": "vault", "Tags": ["secret"] }), json!({ "Service": "web" })] {
+        let registration = json!({
+            "Node": "vault", "Address": "10.0.0.1", "NodeMeta": { "note": "secret" }, "Service": service,
+            "Check": { "CheckID": "disk", "Status": "passing", "Output": "secret" },
+        });
+        assert_eq!(call(&mut world, conn, "root", "PUT /v1/catalog/register", &registration.to_string()).0, 200);
+    }
+
+    let mut leaks = vec![
+        "agent/self?node=VAULT",
+        "agent/health/service/name/VAULT?node=vault",
+        "agent/health/service/name/web?node=VAULT",
+        "agent/health/service/id/web?node=VAULT",
+        "agent/checks?node=VAULT",
+        "health/service/VAULT",
+        "health/node/VAULT",
+        "catalog/node/VAULT",
+    ];
+    leaks.retain(|path| {
+        let request = format!("GET /v1/{path}");
+        assert!(call(&mut world, conn, "root", &request, "").1.contains("secret"), "{path}");
+        call(&mut world, conn, TENANT, &request, "").1.contains("secret")
+    });
+    assert_eq!(leaks, [""; 0]);
+}
+
+#[test]
+fn a_stream_ends_when_its_token_is_deleted() {
+    for path in ["metrics/stream", "monitor"] {
+        let (mut world, conn) = setup_with(super::acl_config());
+        let accessor = create_tenant(&mut world, conn, r#"agent_prefix "" { policy = "read" }"#);
+        let stream = connect(&mut world, 2);
+        send(&mut world, stream, TENANT, &format!("GET /v1/agent/{path}"), "");
+        assert!(receive(&mut world, stream).starts_with("HTTP/1.1 200"), "{path}");
+        wait_for_probes(&mut world, stream, 11);
+        assert!(!world.net.closed.contains(&stream), "{path}");
+
+        assert_eq!(call(&mut world, conn, "root", &format!("DELETE /v1/acl/token/{accessor}"), "").0, 200);
+        wait_for_probes(&mut world, stream, 11);
+        assert!(world.net.closed.contains(&stream), "{path}");
+    }
+}

@@ -194,3 +194,21 @@ fn calls_are_counted_under_etcds_names() {
         assert!(page.contains(&format!("\n{line}")) || page.contains(&format!("_total{line}\n")), "{line}: {page}");
     }
 }
+
+#[test]
+fn no_json_string_expands_in_memory() {
+    let (mut world, conn) = setup_http();
+    let hidden_objects = r#"\u007b\"\":0}\u002c"#.repeat(100_000);
+    let long_name = "\u{7f}".repeat(900_000);
+    let mut usages = Vec::new();
+    for body in
+        [format!(r#"{{"limit":"\u005b{hidden_objects}0]"}}"#), format!(r#"{{"{long_name}":1,"{long_name}":1}}"#)]
+    {
+        let request = post("/v3/kv/range", &body);
+        let usage = allocation_counter::measure(|| {
+            assert!(exchange(&mut world, conn, &request).starts_with("HTTP/1.1 400"));
+        });
+        usages.push(usage.bytes_max as usize / body.len());
+    }
+    assert!(usages.iter().all(|factor| *factor < 8), "multiples of the body's size: {usages:?}");
+}

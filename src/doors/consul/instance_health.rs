@@ -1,0 +1,55 @@
+//! The health of service instances, for lookups that select instances by it.
+
+use std::collections::BTreeSet;
+
+use quorate_realms::catalog::State;
+use quorate_realms::catalog::records::{CRITICAL, PASSING};
+
+/// The statuses among the checks of an instance and of its node.
+#[derive(Clone, Copy, Default)]
+pub struct InstanceHealth {
+    pub has_warning: bool,
+    has_critical: bool,
+    /// Whether any check is not passing. A client can also register statuses other than `warning` and `critical`.
+    has_failure: bool,
+}
+
+impl InstanceHealth {
+    pub fn is_healthy(self, only_passing: bool) -> bool {
+        if only_passing { !self.has_failure } else { !self.has_critical }
+    }
+}
+
+/// Reads the health of instances. A node can have many checks, so the reader visits them once for all consecutive instances on
+/// that node.
+#[derive(Default)]
+pub struct HealthReader<'a> {
+    /// The ids of the checks that do not count.
+    ignored_ids: BTreeSet<&'a str>,
+    last_node: String,
+    last_node_health: InstanceHealth,
+}
+
+impl<'a> HealthReader<'a> {
+    pub fn ignoring(ids: impl Iterator<Item = &'a str>) -> HealthReader<'a> {
+        HealthReader { ignored_ids: ids.collect(), ..HealthReader::default() }
+    }
+
+    /// Returns the health of the instance with the id `service`. All calls must pass the same state.
+    pub fn read(&mut self, state: &State, node: &str, service: &str) -> InstanceHealth {
+        if self.last_node != node {
+            node.clone_into(&mut self.last_node);
+            self.last_node_health = self.add_checks(InstanceHealth::default(), state, node, "");
+        }
+        self.add_checks(self.last_node_health, state, node, service)
+    }
+
+    fn add_checks(&self, mut health: InstanceHealth, state: &State, node: &str, service: &str) -> InstanceHealth {
+        for check in state.service_checks(node, service).filter(|check| !self.ignored_ids.contains(check.id)) {
+            health.has_warning |= check.status == "warning";
+            health.has_critical |= check.status == CRITICAL;
+            health.has_failure |= check.status != PASSING;
+        }
+        health
+    }
+}
