@@ -28,6 +28,7 @@ pub struct Coverage {
     rows: BTreeMap<(Protocol, Role), Row>,
     pub retries: u64,
     pub restarts: u64,
+    pub revocations: u64,
     pub comparisons: u64,
     pub protected_objects: usize,
     pub expiries: u64,
@@ -69,11 +70,11 @@ impl fmt::Display for Coverage {
                 "{protocol:9}{role:10}{calls:>10}{sent_calls:10}{accepted:10}{rejected:10}{connections:12}{aborts:10}"
             )?;
         }
-        let Coverage { retries, restarts, comparisons, protected_objects, expiries, .. } = self;
+        let Coverage { retries, restarts, revocations, comparisons, protected_objects, expiries, .. } = self;
         write!(
             f,
-            "{retries} retries at another member, {restarts} restarts, {comparisons} comparisons of {protected_objects} protected \
-             objects, {expiries} expiries on time"
+            "{retries} retries at another member, {restarts} restarts, {revocations} revocations, {comparisons} comparisons of \
+             {protected_objects} protected objects, {expiries} expiries on time"
         )
     }
 }

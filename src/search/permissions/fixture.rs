@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use super::owner::Owner;
 use super::roles::{
-    HIDDEN_LEASE, PRIVATE_ZONE, READ_ONLY_ZONE, Role, SECRET, SUPER_DIGEST, TENANT_SECRET, TENANT_ZONE, VOLATILE,
-    WORKLOAD_ZONE, base64, digest, password_hash,
+    HIDDEN_LEASE, OPEN_PREFIXES, PRIVATE_ZONE, READ_ONLY_ZONE, Role, SECRET, SUPER_DIGEST, TENANT_SECRET, TENANT_ZONE,
+    VOLATILE, WORKLOAD_ZONE, base64, digest, password_hash,
 };
 use super::state::as_list;
 use crate::cluster::{INITIAL_NODES, Settings};
@@ -24,9 +24,22 @@ const TENANT_RULES: &str = r#"
 "#;
 
 /// ZooKeeper's permission bits.
-const ZK_READ: i32 = 1;
+pub const ZK_READ: i32 = 1;
 const ZK_ALL_BUT_ADMIN: i32 = 15;
-const ZK_ALL: i32 = 31;
+pub const ZK_ALL: i32 = 31;
+
+/// Rules that give the tenant the prefixes in `OPEN_PREFIXES`, except for the private zone. Only the `deny` rules protect that
+/// zone, and they do not match its name in upper case.
+fn deny_rules() -> String {
+    let mut rules = String::new();
+    for kind in ["key", "service", "node", "session", "query", "event", "agent"] {
+        for prefix in OPEN_PREFIXES {
+            rules += &format!("{kind}_prefix \"{prefix}\" {{ policy = \"write\" }}\n");
+        }
+        rules += &format!("{kind}_prefix \"{PRIVATE_ZONE}\" {{ policy = \"deny\" }}\n");
+    }
+    rules
+}
 
 pub fn settings() -> Settings {
     let doors_toml = format!(
@@ -55,11 +68,13 @@ fn keys() -> Vec<String> {
 }
 
 impl Owner<'_> {
-    /// Creates the users and the data, enables authentication, and removes the last initial member.
-    pub fn set_up(&mut self) -> Result<()> {
+    /// Creates the users and the data, and removes the last initial member. `enable_auth` must enable etcd's authentication.
+    pub fn set_up(&mut self, enable_auth: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         self.set_up_consul()?;
         self.set_up_zk()?;
-        self.set_up_etcd()?;
+        self.add_etcd_users()?;
+        enable_auth(self)?;
+        self.add_etcd_keys()?;
         let status = self.etcd("maintenance/status", json!({}))?;
         let cluster_id = super::state::as_number(&status["header"]["cluster_id"]);
         let id = quorate_doors::etcd::member_id(cluster_id, INITIAL_NODES);
@@ -71,7 +86,7 @@ impl Owner<'_> {
         Ok(())
     }
 
-    fn set_up_etcd(&mut self) -> Result<()> {
+    fn add_etcd_users(&mut self) -> Result<()> {
         for role in [Role::Guest, Role::Tenant, Role::Workload, Role::Owner] {
             let Account { name, secret } = role.account();
             self.etcd("auth/user/add", json!({ "name": name, "hashedPassword": password_hash(&secret) }))?;
@@ -86,9 +101,10 @@ impl Owner<'_> {
             }
         }
         self.etcd("auth/user/add", json!({ "name": SECRET, "options": { "no_password": true } }))?;
-        self.etcd("auth/role/add", json!({ "name": SECRET }))?;
-        self.etcd("auth/enable", json!({}))?;
-        self.log_in()?;
+        self.etcd("auth/role/add", json!({ "name": SECRET })).map(drop)
+    }
+
+    fn add_etcd_keys(&mut self) -> Result<()> {
         keys().iter().try_for_each(|key| self.put(key, 0))?;
         let elections = ["ow", "owm", "owo", "leader", "shared/leader", "vault/leader"];
         for (name, lease) in elections.into_iter().zip(0x7a01..).chain([("vault/hidden", HIDDEN_LEASE)]) {
@@ -108,7 +124,7 @@ impl Owner<'_> {
     fn set_up_consul(&mut self) -> Result<()> {
         for role in [Role::Guest, Role::Tenant, Role::Workload] {
             let Account { name, secret } = role.account();
-            let mut rules = String::from(if role == Role::Tenant { TENANT_RULES } else { "" });
+            let mut rules = if role == Role::Tenant { TENANT_RULES.to_owned() + &deny_rules() } else { String::new() };
             for &(zone, can_write) in role.zones() {
                 let policy = if can_write { "write" } else { "read" };
                 for kind in ["key", "service", "node", "session", "query", "event"] {
@@ -127,9 +143,16 @@ impl Owner<'_> {
             (PRIVATE_ZONE, PRIVATE_ZONE),
             (READ_ONLY_ZONE, READ_ONLY_ZONE),
             (READ_ONLY_ZONE, PRIVATE_ZONE),
+            (PRIVATE_ZONE, READ_ONLY_ZONE),
             (SECRET, SECRET),
         ];
         instances.into_iter().try_for_each(|(node, service)| self.register(node, service, 80))?;
+        let node_check = json!({ "CheckID": "disk", "Status": "passing", "Output": SECRET });
+        self.consul(
+            "PUT",
+            "catalog/register",
+            json!({ "Node": PRIVATE_ZONE, "SkipNodeUpdate": true, "Check": node_check }),
+        )?;
         let service = json!({ "Name": PRIVATE_ZONE, "Tags": [SECRET], "Check": { "TTL": "1000h", "Name": SECRET } });
         self.consul("PUT", "agent/service/register", service)?;
         for zone in [PRIVATE_ZONE, READ_ONLY_ZONE] {
@@ -145,7 +168,8 @@ impl Owner<'_> {
         Ok(())
     }
 
-    fn register(&mut self, node: &str, service: &str, port: u16) -> Result<()> {
+    /// Registers a node, a service and a check that hold secrets.
+    pub fn register(&mut self, node: &str, service: &str, port: u16) -> Result<()> {
         let secret = secret_of(service);
         let registration = json!({
             "Node": node, "Address": "127.0.0.2", "NodeMeta": { "note": secret_of(node) },

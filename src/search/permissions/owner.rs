@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
+use quorate_calls::Account;
 use quorate_calls::responses::format_request;
 use quorate_calls::zk::put_login;
 use quorate_doors::zk::wire::write_frame;
@@ -25,6 +26,9 @@ pub const ZK_TIMEOUT: Duration = Duration::from_secs(4);
 /// The xid that the owner uses for all its ZooKeeper requests, so that it can recognize their responses.
 const XID: i32 = 0x0777_7777;
 
+/// The errors that a repeated request can get if its first attempt has succeeded.
+const ALREADY_DONE: [&str; 4] = ["already exists", "user name not found", "role name not found", "is not granted"];
+
 pub struct Owner<'a> {
     pub cluster: &'a mut dyn Cluster,
     conns: BTreeMap<Port, Conn>,
@@ -38,12 +42,18 @@ impl<'a> Owner<'a> {
         Owner { cluster, conns: BTreeMap::new(), dial_count: 0, etcd_auth_header: String::new() }
     }
 
-    /// Logs in at the etcd port.
-    pub fn log_in(&mut self) -> Result<()> {
-        let account = Role::Owner.account();
-        let response = self.etcd("auth/authenticate", json!({ "name": account.name, "password": account.secret }))?;
-        self.etcd_auth_header = format!("Authorization: {}\r\n", response["token"].as_str().unwrap_or_default());
+    /// Enables etcd's authentication, and logs in.
+    pub fn enable_auth(&mut self) -> Result<()> {
+        self.etcd("auth/enable", json!({}))?;
+        let Account { name, secret } = Role::Owner.account();
+        self.etcd_auth_header = self.authenticate(&name, &secret)?;
         Ok(())
+    }
+
+    /// Logs in as an etcd user, and returns the header line with the token.
+    pub fn authenticate(&mut self, name: &str, password: &str) -> Result<String> {
+        let response = self.etcd("auth/authenticate", json!({ "name": name, "password": password }))?;
+        Ok(format!("Authorization: {}\r\n", response["token"].as_str().unwrap_or_default()))
     }
 
     /// Calls etcd's HTTP gateway. `path` is the part of the URL path after `/v3/`.
@@ -61,8 +71,8 @@ impl<'a> Owner<'a> {
         self.http(Port::Consul, &format_request(method, &format!("/v1/{path}"), &token_header, &body))
     }
 
-    /// Sends an HTTP request and returns the JSON response. Returns JSON `null` for status 404, and for the error that an object
-    /// already exists, which a retried request can get.
+    /// Sends an HTTP request and returns the JSON response. Returns JSON `null` for status 404, and for the errors in
+    /// `ALREADY_DONE`.
     fn http(&mut self, port: Port, request: &str) -> Result<Value> {
         let result = self.exchange(port, &[], request.as_bytes(), |mut input| {
             let response = take_response(&mut input, 1 << 30).ok()??;
@@ -70,7 +80,7 @@ impl<'a> Owner<'a> {
             Some(match response.status {
                 200 => Ok(serde_json::from_str(&body).unwrap_or_default()),
                 404 => Ok(Value::Null),
-                _ if body.contains("already exists") => Ok(Value::Null),
+                _ if ALREADY_DONE.iter().any(|error| body.contains(error)) => Ok(Value::Null),
                 status => Err(anyhow!("{status} {body}")),
             })
         });
@@ -87,7 +97,7 @@ impl<'a> Owner<'a> {
             out.put_bytes(path.as_bytes());
             out.extend_from_slice(rest);
         });
-        let result = self.exchange(Port::Zk, &zk_handshake(), &request, |input| {
+        let result = self.exchange(Port::Zk, &zk_handshake(&Role::Owner.account()), &request, |input| {
             let mut frames = Reader::new(input);
             loop {
                 let mut frame = Reader::new(frames.bytes().ok()??);
@@ -148,7 +158,7 @@ impl<'a> Owner<'a> {
 }
 
 /// The requests that open a session, log in, and sync the member with the leader.
-fn zk_handshake() -> Vec<u8> {
+pub fn zk_handshake(account: &Account) -> Vec<u8> {
     let mut out = Vec::new();
     write_frame(&mut out, |out| {
         out.extend([0; 12]); // The protocol version and the last zxid.
@@ -156,7 +166,7 @@ fn zk_handshake() -> Vec<u8> {
         out.put_i64(0);
         out.put_bytes(&[0; 16]);
     });
-    put_login(&mut out, &Role::Owner.account());
+    put_login(&mut out, account);
     write_frame(&mut out, |out| {
         out.put_i32(1);
         out.put_i32(op::SYNC);

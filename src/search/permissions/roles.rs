@@ -13,6 +13,9 @@ pub const READ_ONLY_ZONE: &str = "shared";
 /// Only the owner may access this zone.
 pub const PRIVATE_ZONE: &str = "vault";
 
+/// In Consul the tenant may also write names with these prefixes, except for those in `PRIVATE_ZONE`.
+pub const OPEN_PREFIXES: [char; 2] = ['v', 'V'];
+
 /// The zone of the well-behaved clients of the soak test `quorate-search attacks`.
 pub const WORKLOAD_ZONE: &str = "good";
 

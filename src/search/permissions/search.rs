@@ -15,6 +15,7 @@ use super::coverage::Coverage;
 use super::expiry::ExpiringKey;
 use super::owner::Owner;
 use super::protocols::Protocol;
+use super::revocation::{Loan, Revocation};
 use super::roles::Role;
 use super::secrets::Scanner;
 use super::state::{Realm, State};
@@ -69,11 +70,21 @@ impl<'a> Search<'a> {
         }
         ensure!(!protocols.is_empty(), "a simulated cluster has no admin port; pass --server");
         let (mut owner, mut rng) = (Owner::new(cluster), Rng::new(seed));
-        owner.set_up()?;
+        let has_etcd_keys = protocols.iter().any(|protocol| protocol.profile().realms == [Realm::Kv]);
+        owner.set_up(|owner| match has_etcd_keys {
+            true => Loan::new(owner, &mut rng, Revocation::EnableAuth).run(Realm::Kv),
+            false => owner.enable_auth(),
+        })?;
         owner.trigger_watches(0)?;
         // Wait until the members have registered themselves in the catalog and the tree, so that their registration does not
         // count as a change of the protected state.
         owner.cluster.wait(2 * ROUND_DURATION)?;
+        // On a loaded machine, a listener of a real process may receive its change too late.
+        if owner.cluster.is_simulated() {
+            for realm in [Realm::Kv, Realm::Catalog, Realm::Tree] {
+                Loan::new(&mut owner, &mut rng, Revocation::None).run(realm)?;
+            }
+        }
         let expiring_keys =
             [Realm::Kv, Realm::Catalog, Realm::Tree].map(|realm| ExpiringKey::new(&mut owner, realm, rng.next_u64()));
         let expiring_keys = expiring_keys.into_iter().collect::<Result<_, _>>()?;
@@ -105,7 +116,19 @@ impl<'a> Search<'a> {
             self.read(&mut connection)?;
             self.close(connection);
         }
-        Ok(())
+        self.revoke()
+    }
+
+    /// Lends a zone to a client of a random protocol, and takes it back while the client waits for changes.
+    fn revoke(&mut self) -> Result<()> {
+        let protocol = *self.rng.pick(&self.protocols);
+        let realm = *self.rng.pick(protocol.profile().realms);
+        let revocation = *self.rng.pick(Revocation::all_of(realm));
+        Loan::new(&mut self.owner, &mut self.rng, revocation).run(realm)?;
+        self.coverage.revocations += 1;
+
+        // The loan has raised the revision of etcd's users.
+        if realm == Realm::Kv { self.state.read_users(&mut self.owner) } else { Ok(()) }
     }
 
     /// Kills and restarts a member while the clients keep sending requests.

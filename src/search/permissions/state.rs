@@ -13,7 +13,7 @@ use quorate_realms::tree::ops::op;
 use serde_json::{Value, json};
 
 use super::owner::Owner;
-use super::roles::{HIDDEN_LEASE, TENANT_ZONE, VOLATILE, WORKLOAD_ZONE, base64};
+use super::roles::{HIDDEN_LEASE, OPEN_PREFIXES, PRIVATE_ZONE, TENANT_ZONE, VOLATILE, WORKLOAD_ZONE, base64};
 use super::secrets::Scanner;
 use crate::cluster::{INITIAL_NODES, Port};
 
@@ -94,6 +94,10 @@ fn zone_of(names: &[&str]) -> Option<Zone> {
     }
 }
 
+fn is_open_name(name: &str) -> bool {
+    name.starts_with(OPEN_PREFIXES) && !name.starts_with(PRIVATE_ZONE)
+}
+
 impl State {
     pub fn read(owner: &mut Owner<'_>) -> Result<State> {
         let mut state = State::default();
@@ -131,6 +135,11 @@ impl State {
         let members = owner.etcd("cluster/member/list", json!({ "linearizable": true }))?;
         let ids: Vec<u64> = as_list(&members["members"]).iter().map(|member| as_number(&member["ID"])).collect();
         self.add((Realm::Kv, "members"), Zone::Protected, &[], &ids, members["members"].to_string());
+        self.read_users(owner)
+    }
+
+    /// Reads etcd's users and alarms, and replaces what this state has recorded about them.
+    pub fn read_users(&mut self, owner: &mut Owner<'_>) -> Result<()> {
         // The revision in `auth/status` rises with every change of a user or role. The read at revision 1 fails if a client has
         // compacted the history.
         let users = owner.etcd("auth/user/list", json!({}))?;
@@ -167,6 +176,7 @@ impl State {
             let is_template = !as_text(&row["Template"]["Type"]).is_empty();
             let zone = match zone_of(&field_values(zone_fields)) {
                 None => continue,
+                _ if field_values(zone_fields).into_iter().any(is_open_name) => Zone::Tenant,
                 // As in Consul, a query without a name needs no permissions.
                 _ if kind == "query" && row["Name"] == "" && !is_template => Zone::Tenant,
                 // These rows are changed by the servers themselves: the `serfHealth` checks, the removed member, the `consul`
@@ -257,6 +267,10 @@ impl State {
             dict.texts.extend(parents.chain([&name[..]]).map(|text| text.as_bytes().to_vec()));
         }
         dict.texts.retain(|text| text.len() <= ARGUMENT_BYTES_MAX && !scanner.matches(text));
+        // Consul finds nodes, services, checks and queries under any spelling, but its rules match only one.
+        if realm == Realm::Catalog && rng.chance(0.3) {
+            dict.texts.iter_mut().filter(|_| rng.chance(0.7)).for_each(|text| text.make_ascii_uppercase());
+        }
         dict.texts.extend(rng.chance(0.2).then(Vec::new));
         dict
     }
