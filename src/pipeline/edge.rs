@@ -342,11 +342,7 @@ impl Edge {
             }
             EdgeOut::OutcomesUnknown { below_sequence } => {
                 self.doors.on_snapshot_restored(&mut self.connections);
-                while self.connections.pending.oldest_sequence() < below_sequence
-                    && self.connections.pending.pending_writes().0 > 0
-                {
-                    self.complete_write(self.connections.pending.oldest_sequence(), Outcome::Unknown);
-                }
+                self.fail_writes_below(below_sequence);
             }
         }
     }
@@ -402,14 +398,20 @@ impl Edge {
             if sequence < self.connections.pending.oldest_sequence() {
                 continue; // A duplicate after a leader change. The client already has its response.
             }
-            // The apply stage applies an edge's commands without gaps. If an outcome is missing, this node has received that
-            // command's effect as part of a peer's checkpoint, and cannot know the outcome.
-            while self.connections.pending.oldest_sequence() < sequence {
-                self.complete_write(self.connections.pending.oldest_sequence(), Outcome::Unknown);
-            }
+            // The apply stage applies an edge's commands without gaps. If an outcome is missing, the command has expired, or this
+            // node has received its effect as part of a peer's checkpoint.
+            self.fail_writes_below(sequence);
             self.complete_write(sequence, Outcome::Done { index: outcomes.index, reply });
         }
+        self.fail_writes_below(outcomes.last_expired + 1);
         true
+    }
+
+    /// Completes all pending writes below this sequence number with an unknown outcome.
+    fn fail_writes_below(&mut self, sequence: u64) {
+        while self.connections.pending.oldest_sequence() < sequence && self.connections.pending.pending_writes().0 > 0 {
+            self.complete_write(self.connections.pending.oldest_sequence(), Outcome::Unknown);
+        }
     }
 
     fn complete_write(&mut self, sequence: u64, outcome: Outcome<'_>) {

@@ -185,6 +185,8 @@ pub struct Outcomes {
     /// This edge's commands in the batch, in order, as (sequence, end offset of the reply in `replies`).
     pub items: Vec<(u64, u32)>,
     pub replies: Vec<u8>,
+    /// The sequence number of this edge's last expired command in the batch, or 0. An expired command has no item.
+    pub last_expired: u64,
     /// The batch's changes, shared by all edges. Each command with changes has one item (realm, end offset in `bytes`).
     pub changes: Arc<Changes>,
 }

@@ -1,8 +1,8 @@
 //! The order stage groups commands into batches, runs consensus, and passes committed batches to the apply stage.
 //!
 //! A batch holds the commands that arrived while earlier batches were in flight. A small batch waits up to a millisecond for more
-//! commands. Commands from local edges are kept until they are applied locally, and are resent to every new leader. The apply
-//! stage drops duplicates by origin and sequence.
+//! commands. Commands from local edges are kept until they are applied locally, and are resent to every new leader until
+//! they expire. The apply stage drops duplicates by origin and sequence.
 
 mod announced;
 mod apply_feed;
@@ -89,6 +89,8 @@ pub struct OrderLimits {
     pub shutdown_checkpoint_bytes: u64,
     /// Linearizable reads fail after this long without a leader.
     pub read_timeout: Nanos,
+    /// A write that has waited this long is not sent to a leader again. Its outcome is unknown, unless the log has it already.
+    pub proposal_timeout: Nanos,
     /// How often the node looks for disk space to return.
     pub reclaim_interval: Nanos,
     /// The bytes that an idle node's directory may take beyond twice its state.
@@ -128,6 +130,7 @@ impl OrderLimits {
             log_params: *params,
             work_limits: None,
             read_timeout: Nanos::from_millis(5_000),
+            proposal_timeout: Nanos::from_millis(3_000),
         }
     }
 }
@@ -312,7 +315,7 @@ impl Order {
             return Turn::IDLE;
         }
         self.flush_channels();
-        self.announce_members();
+        self.announce_members(now);
         // Read all input before proposing. Acknowledgements may free space for another batch, and that batch should hold every
         // command that has arrived.
         self.drain_peer_events(now);
@@ -335,7 +338,7 @@ impl Order {
         self.execute_effects(now);
         self.send_committed_batches(now);
         self.maintain(now);
-        self.announce_members(); // The peer stage needs new keys before the next peer connects.
+        self.announce_members(now); // The peer stage needs new keys before the next peer connects.
         self.timings.on_committed(now, self.replica.commit());
         let next_publish_at = self.timings.publish(now);
         // All messages of this turn go to the peer stage in one channel message.
@@ -394,7 +397,7 @@ impl Order {
                     self.replica.on_link_up(now, id);
                     if self.replica.leader() == Some(id) {
                         self.outbox.retain(|(_, msg)| !matches!(msg, Msg::Forward { .. }));
-                        self.resubmit(); // Commands that were forwarded over the old link may have been lost.
+                        self.resubmit(now); // Commands that were forwarded over the old link may have been lost.
                     }
                 }
                 PeerOut::Down { id, refused } => self.replica.on_link_down(now, id, refused),

@@ -3,17 +3,19 @@
 //! same commands. A door only has to translate the error.
 //!
 //! An edge rejects a command that is too large for a batch. The leader rejects commands that add data unless a majority of the
-//! nodes has disk space for a larger state.
+//! nodes has disk space for a larger state. A node replaces its own clients' writes when they have waited too long for a leader.
 
 use quorate_state::{Command, Envelope, RealmId};
 
 use super::loss::Loss;
-use super::{Status, catalog, kv, register, tree, v2};
+use super::{Status, catalog, core, kv, register, tree, v2};
 
 /// The payload of the rejection entry for an oversized command. The entry for a full disk has an empty payload.
 const TOO_LARGE: &[u8] = &[1];
 /// The payload of the rejection entry for a command that needs lost keys.
 const LOST: &[u8] = &[2];
+/// The payload of the rejection entry for an expired command.
+const EXPIRED: &[u8] = &[3];
 
 /// The error that a rejection entry reports to the client.
 pub fn status(rejection: &Command<'_>) -> Status {
@@ -61,6 +63,51 @@ pub fn reject_blocked_commands(commands: &[u8], losses: &[Loss], level: u16) -> 
         let write = is_kv_write.then(|| kv::ops::Write::open(command.payload)).flatten();
         u32::from(losses.iter().any(|loss| loss.blocks(command))) * write.map_or(1, |write| write.ops.len() as u32)
     })
+}
+
+/// Whether a node may drop this command when it is old. Such a command could overwrite what its client has since written through
+/// another member.
+///
+/// The writes of a ZooKeeper session must take effect without gaps, and the tree itself rejects them once the session has moved.
+/// The commands that a node issues for its own purposes are not repeated, so they must not expire either.
+fn can_expire(envelope: &Envelope) -> bool {
+    match RealmId::from_byte(envelope.realm) {
+        Some(RealmId::Kv) => matches!(envelope.kind, kv::ops::WRITE | kv::ops::PUT | kv::ops::UPDATE | kv::ops::AUTH),
+        Some(RealmId::Catalog) => envelope.kind == catalog::ops::WRITE,
+        Some(RealmId::V2) => envelope.kind == v2::ops::kind::CHANGE,
+        Some(RealmId::Register) => true,
+        Some(RealmId::Core | RealmId::Tree) | None => false,
+    }
+}
+
+/// Replaces each command that can expire with an entry that only advances the origin's sequence number.
+///
+/// The entry names no session, so a retry of the request at another member still executes. It is a rejected command of the `core`
+/// realm, which has no effect in any release, so it needs no feature level.
+pub fn expire_commands(commands: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    for Command { envelope, payload } in Command::decode_all(commands) {
+        if !can_expire(&envelope) {
+            envelope.write(payload, &mut out);
+            continue;
+        }
+        let entry = Envelope {
+            realm: RealmId::Core as u8,
+            kind: core::CLOSE_SESSION,
+            rejected_replies: 1,
+            origin: envelope.origin,
+            sequence: envelope.sequence,
+            ..Envelope::default()
+        };
+        entry.write(EXPIRED, &mut out);
+    }
+    out
+}
+
+/// Whether this entry replaces an expired command.
+#[inline]
+pub fn is_expired(command: &Command<'_>) -> bool {
+    command.envelope.rejected_replies > 0 && command.payload == EXPIRED
 }
 
 fn replace_commands(commands: &[u8], reason: &[u8], rejection_count: impl Fn(&Command<'_>) -> u32) -> Option<Vec<u8>> {
@@ -118,6 +165,20 @@ mod tests {
             let actual = reject_growing_commands(&commands)
                 .map_or(0, |rewritten| Command::decode_all(&rewritten).next().unwrap().envelope.rejected_replies);
             assert_eq!(actual, count);
+        }
+    }
+
+    #[test]
+    fn an_expired_command_has_no_effect_and_leaves_no_gap() {
+        let mut machine = Machine::new();
+        let mut effects = Effects::default();
+        let commands = [expire_commands(&write(vec![put(b"a")], 1)), write(vec![put(b"b")], 2)].concat();
+
+        for (command, revision) in Command::decode_all(&commands).zip([1, 2]) {
+            let result = machine.apply(&ApplyContext::default(), &command, true, &mut effects);
+            assert_eq!(result, Ok(ApplyResult::Done));
+            assert_eq!(is_expired(&command), revision == 1);
+            assert_eq!(machine.kv().revision(), revision);
         }
     }
 

@@ -1,8 +1,9 @@
 //! Kills the leader of three nodes while a client is working. The client writes through each member in turn, and reads each write
-//! back through the next member. There is one test per protocol.
+//! back through the next member. There is one test per protocol. The last test leaves one member without a majority.
 
 use testkit::connection::{Protocol, Target};
 use testkit::counters::Clients;
+use testkit::etcd::EtcdClient;
 use testkit::zk::ZkClient;
 use testkit::{Cluster, wait_for, wait_until};
 
@@ -52,4 +53,25 @@ fn etcd_writes_survive_a_leader_kill() {
 #[test]
 fn consul_writes_survive_a_leader_kill() {
     check_leader_kill(Protocol::Consul, "consul");
+}
+
+/// A client whose write has timed out goes on at another member. The old write must not overwrite its newer values when the first
+/// member finds a leader again.
+#[test]
+fn a_write_that_has_waited_long_for_a_leader_expires() {
+    let cluster = Cluster::start();
+    let survivor = cluster.follower();
+    let others = Vec::from_iter([1, 2, 3].into_iter().filter(|id| *id != survivor));
+    let mut client = EtcdClient::connect(cluster.node(survivor).address("etcd"), None).unwrap();
+    client.put(b"key", b"first").unwrap();
+
+    cluster.kill(&others);
+    client.grpc.timeout = "4S".into();
+    client.put(b"key", b"stale").unwrap_err();
+    cluster.restart_and_wait(&others);
+
+    // The commands of one connection are applied in order, so the stale write is settled once this write has succeeded.
+    wait_for("a write at the survivor", || client.put(b"other", b"value").ok());
+    assert_eq!(wait_for("a read at the survivor", || client.get(b"key").ok()), b"first");
+    cluster.assert_equal_states();
 }

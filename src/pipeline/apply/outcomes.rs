@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use quorate_base::{Index, work};
-use quorate_realms::ApplyContext;
 use quorate_realms::machine::ApplyResult;
+use quorate_realms::{ApplyContext, reject};
 use quorate_state::{Command, Envelope, RealmId};
 
 use super::{Apply, reads};
@@ -50,8 +50,12 @@ impl Apply {
         }
         if is_local && is_new {
             let outcomes = &mut self.outcomes[edge_index];
-            outcomes.replies.extend_from_slice(&self.effects.reply);
-            outcomes.items.push((sequence, outcomes.replies.len() as u32));
+            if reject::is_expired(command) {
+                outcomes.last_expired = sequence;
+            } else {
+                outcomes.replies.extend_from_slice(&self.effects.reply);
+                outcomes.items.push((sequence, outcomes.replies.len() as u32));
+            }
             match self.applied_sequences.iter_mut().find(|entry| usize::from(entry.0) == edge_index) {
                 Some(entry) => entry.1 = sequence,
                 None => self.applied_sequences.push((edge_index as u8, sequence)),
@@ -72,7 +76,7 @@ impl Apply {
         self.publish_live_status();
         let changes = Arc::new(std::mem::take(&mut self.changes));
         for ((tx, _), outcomes) in self.channels.edges.iter_mut().zip(&mut self.outcomes) {
-            if outcomes.items.is_empty() && changes.items.is_empty() {
+            if outcomes.items.is_empty() && outcomes.last_expired == 0 && changes.items.is_empty() {
                 continue;
             }
             let (item_count, reply_bytes) = (outcomes.items.len(), outcomes.replies.len());

@@ -29,8 +29,10 @@ impl Order {
         }
     }
 
-    /// Resubmits, in order, all local proposals that are not yet applied.
-    pub(super) fn resubmit(&mut self) {
+    /// Resubmits, in order, all local proposals that are not yet applied. Old writes expire first, because their clients have
+    /// probably timed out and gone on at another member.
+    pub(super) fn resubmit(&mut self, now: Nanos) {
+        self.unapplied.expire(now.since(self.limits.proposal_timeout));
         for proposal in self.unapplied.to_vec() {
             self.submit(proposal);
         }

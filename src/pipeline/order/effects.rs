@@ -69,7 +69,7 @@ impl Order {
                 }
                 Effect::Committed(_) => {}
                 Effect::BecameLeader { epoch } => self.on_became_leader(now, epoch),
-                Effect::BecameFollower { leader } => self.on_became_follower(leader),
+                Effect::BecameFollower { leader } => self.on_became_follower(now, leader),
                 Effect::ReadReady { id, index } => {
                     self.advance_lease_request(id, None);
                     if let Some(reads) = self.reads.on_confirmed(id) {
@@ -116,17 +116,17 @@ impl Order {
         self.timings.on_leader_change();
         self.send_to_apply(ApplyIn::Leading(Some(epoch)));
         self.send_to_apply(ApplyIn::Clock { local_time: now, ticks: self.replica.cluster_time(now) });
-        self.resubmit();
+        self.resubmit(now);
     }
 
-    fn on_became_follower(&mut self, leader: Option<NodeId>) {
+    fn on_became_follower(&mut self, now: Nanos, leader: Option<NodeId>) {
         self.queue.clear();
         self.timings.on_leader_change();
         self.send_to_apply(ApplyIn::Leading(None));
         if let Some(leader) = leader {
             tracing::info!(node = %self.replica.node_id(), %leader, epoch = %self.replica.promised(), "following");
             self.enable_local_reads();
-            self.resubmit();
+            self.resubmit(now);
         }
     }
 
@@ -205,7 +205,7 @@ impl Order {
         self.channels.edges.iter_mut().for_each(|edge| edge.tx.send_or_queue(make_message()));
     }
 
-    pub(super) fn announce_members(&mut self) {
+    pub(super) fn announce_members(&mut self, now: Nanos) {
         if !self.announced.update_config(self.replica.config_version()) {
             return;
         }
@@ -230,7 +230,7 @@ impl Order {
         let is_member = self.replica.config().contains(self.replica.member_id());
         if self.announced.update_membership(is_member) {
             // This node has just become a member. Until now, the leader would have ignored its commands.
-            self.resubmit();
+            self.resubmit(now);
         }
     }
 

@@ -66,6 +66,14 @@ impl UnappliedProposals {
         }
     }
 
+    /// Replaces the writes that arrived before `cutoff` with entries that have no effect. If a write is in the log already, it keeps
+    /// its outcome, because its replacement is then a duplicate.
+    pub fn expire(&mut self, cutoff: Nanos) {
+        for proposal in self.0.values_mut().flatten().filter(|proposal| proposal.arrived_at < cutoff) {
+            proposal.commands = Arc::new(reject::expire_commands(&proposal.commands));
+        }
+    }
+
     pub fn to_vec(&self) -> Vec<Proposal> {
         self.0.values().flatten().cloned().collect()
     }

@@ -260,6 +260,8 @@ fn tuning(config: &Config, params: &Params, memory_budget: u64) -> Tuning {
     let mut tuning = Tuning { seed: random(), order: OrderLimits::from_params(params), ..Tuning::default() };
     tuning.timing.heartbeat = config.heartbeat;
     tuning.timing.election_timeout = config.election_timeout;
+    // A write must outlast an election that needs several rounds.
+    tuning.order.proposal_timeout.0 = tuning.order.proposal_timeout.0.max(3 * config.election_timeout.0);
     tuning.timing.lease = config.lease_reads;
     tuning.level_cap = config.hold_feature_level;
     tuning.kv_auto_compaction = config.kv_auto_compact.then_some(u64::MAX);
