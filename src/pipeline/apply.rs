@@ -302,6 +302,7 @@ impl Apply {
         self.publish_live_status();
         self.freeze_for_backups();
         self.report_losses();
+        let next_release_at = self.release_history();
         let next_collection_at = self.poll_checkpoints();
         let has_table_work = (next_collection_at <= now) | self.poll_paging() | self.has_deferred_requests();
         // The storage stage's requests close the views too, so the views would not last if more requests wait.
@@ -316,7 +317,7 @@ impl Apply {
         let is_waiting = !self.queue.is_empty() || self.has_blocking_reads() || self.has_servable_reads();
         let is_waiting = is_waiting && self.is_serving() || !is_flushed || self.checkpoints.is_progress_unsent;
         let deadline = if is_waiting { now.plus(channel::RETRY_INTERVAL) } else { Nanos::MAX };
-        Turn { has_more_work, deadline: deadline.min(next_timer_check_at).min(next_collection_at) }
+        Turn { has_more_work, deadline: deadline.min(next_timer_check_at).min(next_collection_at).min(next_release_at) }
     }
 
     /// Whether another turn could apply a command or serve a read without new input.

@@ -6,6 +6,7 @@ use quorate_base::channel::{ChannelWaker, DepthFn, Rx, Tx, channel, channel_with
 use quorate_base::ports::BlockingDisk;
 use quorate_base::{Index, MemberId, Nanos};
 use quorate_journal::{OpenError, OpenedJournal, flag};
+use quorate_realms::kv::PageSizes;
 use quorate_realms::machine::{ADVERTISED_LEVEL, Machine};
 use quorate_replica::{Options, PeerState, RecoveredState, Replica, Timing};
 use quorate_storage::message::StateRequest;
@@ -50,6 +51,7 @@ pub struct Tuning {
     pub client_bytes: usize,
     /// If set, the leader compacts the kv realm automatically and keeps at most this many bytes of history.
     pub kv_auto_compaction: Option<u64>,
+    pub kv_page_sizes: PageSizes,
     /// The maximum number of records that the apply stage visits for reads per turn.
     pub read_records_per_turn: usize,
     /// How often the leader looks for containers and TTL nodes of the tree realm that are due for removal.
@@ -75,6 +77,7 @@ impl Default for Tuning {
             cache_bytes: 16 << 20,
             client_bytes: account::DEFAULT_LIMIT,
             kv_auto_compaction: Some(u64::MAX),
+            kv_page_sizes: PageSizes::default(),
             read_records_per_turn: crate::apply::reads::READ_RECORDS_PER_TURN,
             reap_interval: Nanos::from_millis(60_000),
             digest_interval: 1024,
@@ -225,6 +228,7 @@ impl CoreStages {
         let mut machine = Machine::new();
         machine.set_max_level(tuning.max_level);
         machine.kv_mut().set_auto_compact_limit(tuning.kv_auto_compaction);
+        machine.kv_mut().page_sizes = tuning.kv_page_sizes;
         machine.set_reap_interval(tuning.reap_interval);
         let mut apply = Apply::new(machine, node, boot, base, tuning.digest_interval, channels);
         let config = CheckpointConfig {

@@ -32,6 +32,7 @@ mod precheck;
 mod prefetch;
 mod read;
 mod read_view;
+mod retained;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -46,6 +47,7 @@ pub mod ops {
     pub use quorate_protocol::ops::*;
 
     pub use super::auth::{AuthOp, AuthSnapshot, INTERNAL_USER, Permission};
+    pub use super::events::WAS_LIVE;
     pub use super::guarded_put::GuardedPut;
     pub use super::maintenance::{Alarm, MaintenanceOp, Retention, StoragePolicy, alarm};
     pub use super::plain_put::PlainPut;
@@ -61,6 +63,7 @@ pub use current_keys::CurrentKeys;
 pub use follow::put_change;
 use guarded_put::GuardedPut;
 pub use import::KvImporter;
+pub use limits::PageSizes;
 use maintenance::{Maintenance, Retention};
 use move_state::{MOVE, MoveState};
 use quorate_base::{Nanos, work};
@@ -134,6 +137,8 @@ pub struct Kv {
     /// How much detail the events for watchers must contain. Every watch on this node starts with a history query, which raises
     /// this value to what the watch needs. Until the first such query, commands produce no events.
     watch_detail: Cell<WatchDetail>,
+    retained: retained::RetainedHistory,
+    pub page_sizes: PageSizes,
     /// The current feature level.
     pub(super) level: u16,
     /// Shared with the open views.
@@ -205,6 +210,8 @@ impl Kv {
             latest_time: Nanos(0),
             applied_at: Nanos(0),
             watch_detail: Cell::new(WatchDetail::Off),
+            retained: retained::RetainedHistory::default(),
+            page_sizes: PageSizes::default(),
             level: 1,
             auth: Arc::default(),
             maintenance: Maintenance::default(),
@@ -300,6 +307,7 @@ impl Kv {
     /// permissions again.
     fn force_watch_resync(&self, effects: &mut Effects) {
         if self.watch_detail.get() != WatchDetail::Off {
+            self.expect_history_reads(self.store.revision + 1);
             let start = effects.changes.len();
             effects.changes.extend_from_slice(&[0; 16]);
             write::close_group(self.store.revision + 1, start, ops::EVENTS_OMITTED, &mut effects.changes);
@@ -371,9 +379,10 @@ impl Realm for Kv {
 
     /// Executes a query in a single turn. If the reply is partial, the client continues with another query.
     fn read_step(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
-        let (start_len, mut visits) = (out.len(), VISITS_PER_TURN);
+        let start_len = out.len();
+        let mut visits = self.page_sizes.query_records;
         self.execute_query(query, &mut visits, out);
-        budget.spend(QUERY_BASE_VISITS + VISITS_PER_TURN - visits, out.len() - start_len);
+        budget.spend(QUERY_BASE_VISITS + self.page_sizes.query_records - visits, out.len() - start_len);
         Progress::Done
     }
 
@@ -419,6 +428,7 @@ impl Realm for Kv {
         self.store.history = old_kv.store.history;
         self.level = old_kv.level;
         self.watch_detail = old_kv.watch_detail;
+        self.page_sizes = old_kv.page_sizes;
         self.leader = LeaderState { proposed_compaction: 0, pending_compact_steps: 0, ..old_kv.leader };
         let Some(meta) = self.store.tables[META].get(b"m") else {
             let is_empty = self.store.tables.iter().all(Table::is_empty) && self.store.history.is_empty();

@@ -96,6 +96,7 @@ impl Machine {
     pub fn inherit_settings(&mut self, other: &Machine) {
         self.max_level = other.max_level;
         self.kv.set_auto_compact_limit(other.kv.auto_compact_limit());
+        self.kv.page_sizes = other.kv.page_sizes;
         self.tree.reap_interval = other.tree.reap_interval;
         self.tree.set_members(other.tree.members().to_vec());
         self.set_size_limit(other.size_limit_bytes);

@@ -41,8 +41,9 @@ pub struct History {
     /// The sum of the digests of the full blocks.
     sealed_digest: u128,
     links: Links,
-    /// Whether this history is a read-only view. A view has no links, so `walk_back` reads its entries one by one.
+    /// Whether this history is a read-only view. A view without `view_links` must read its entries one by one in `walk_back`.
     is_view: bool,
+    view_links: Option<Arc<Links>>,
     /// The memory of a dropped block, for reuse.
     spare_block: Option<Block>,
     superseded_bytes: u64,
@@ -411,15 +412,16 @@ impl History {
     /// The number of the entry whose predecessor is entry `number`, if there is one. If a lost block may hold that entry, returns
     /// an entry of that block, so that the caller's read fails.
     pub fn successor(&self, number: u64) -> Option<u64> {
-        self.links.successor(number).or(self.last_lost_block().filter(|first| *first > number))
+        let links = self.view_links.as_deref().unwrap_or(&self.links);
+        links.successor(number).or(self.last_lost_block().filter(|first| *first > number))
     }
 
     /// Follows the predecessors of entry `number`, and returns the lowest entry number reached that is not less than `limit`.
     /// Adds the number of links followed to `steps`. Passing n predecessors takes about 2 log2 n steps, plus up to
     /// `links::UNLINKED_MAX` steps for the newest entries, which have no skip pointers yet.
     pub fn walk_back(&self, number: u64, limit: u64, steps: &mut usize) -> u64 {
-        if !self.is_view {
-            return self.links.walk_back(number, limit, steps);
+        if let Some(links) = self.view_links.as_deref().or((!self.is_view).then_some(&self.links)) {
+            return links.walk_back(number, limit, steps);
         }
         let mut current = number;
         while let Some(older) = self.predecessor(current).filter(|older| *older >= limit) {
@@ -429,7 +431,15 @@ impl History {
         current
     }
 
-    /// Returns a read-only view. A view has no links, so it does not support `successor`.
+    /// Like `view`, with a copy of the links for the entries from `partition_point(is_before)` on. The view must not be used for
+    /// earlier entries.
+    pub fn view_with_links(&self, is_before: impl Fn(&[u8]) -> bool) -> History {
+        let block_index = self.blocks.partition_point(|block| is_before(block.first_and_last()[0])).saturating_sub(1);
+        let first = self.blocks.get(block_index).map_or(self.end, |block| block.first);
+        History { view_links: Some(Arc::new(self.links.copy_from(first))), ..self.view() }
+    }
+
+    /// Returns a read-only view. It does not copy the links, so it does not support `successor`.
     pub fn view(&self) -> History {
         let History { end, bytes, sealed_digest, .. } = *self;
         History {
@@ -438,6 +448,7 @@ impl History {
             bytes,
             sealed_digest,
             is_view: true,
+            view_links: self.view_links.clone(),
             paging: self.paging.for_view(),
             ..History::default()
         }

@@ -4,6 +4,8 @@
 //! stream of changes. Read results and changes arrive on the same channel in apply order, so the switch neither loses nor repeats
 //! an event. If a revision has too many events for the stream, every live watch reads that revision from history.
 //!
+//! The realm keeps compacted history for a few seconds for watches that have been live (see `ops::WAS_LIVE`).
+//!
 //! A live watch is suspended while its client does not read. It later resumes from history, or ends if that history has been
 //! compacted.
 
@@ -117,6 +119,8 @@ struct Watch {
     user: u32,
     /// Whether the client has been told that the watch was created.
     is_confirmed: bool,
+    /// Whether the watch has fallen back from the stream of changes to the history.
+    was_live: bool,
     state: WatchState,
 }
 
@@ -211,6 +215,7 @@ impl Watches {
             with_previous: request.with_previous,
             user: request.user,
             is_confirmed: false,
+            was_live: false,
             state: WatchState::CatchingUp,
         };
         let handle = match request.end {
@@ -303,7 +308,7 @@ impl Watches {
             end: end.map_or(vec![0], <[u8]>::to_vec),
             revision: watch.next_revision,
             sub_revision: watch.sub_revision,
-            flags: if watch.with_previous { ops::flag::PREV_KV } else { 0 },
+            flags: (u16::from(watch.with_previous) * ops::flag::PREV_KV) | (u16::from(watch.was_live) * ops::WAS_LIVE),
         };
         ops::Query::HistoryQuery(history).encode()
     }
@@ -546,6 +551,7 @@ impl Watch {
     /// Stops following the stream of changes. The watch will read history from the start of `revision`.
     fn restart_at(&mut self, revision: u64, state: WatchState) {
         self.state = state;
+        self.was_live = true;
         self.next_revision = revision;
         self.sub_revision = 0;
     }

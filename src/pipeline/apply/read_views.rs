@@ -14,6 +14,7 @@ use super::Apply;
 use crate::message::EdgeOut;
 
 const CHECK_INTERVAL: Nanos = Nanos(20_000_000);
+const HISTORY_CHECK_INTERVAL: Nanos = Nanos(250_000_000);
 /// The threshold for revoking read views is the memory budget divided by this number. A read view is revoked if two amounts
 /// exceed the threshold: the node's memory use beyond its budget, and the old pages that the view may keep alive.
 const MEMORY_DIVISOR: u64 = 16;
@@ -77,18 +78,44 @@ impl IssuedViews {
 }
 
 impl Apply {
-    pub(super) fn revoke_views(&mut self) {
-        let IssuedViews { views, next_check_at } = &mut self.reads.issued_views;
-        let (limits, volume) = (&self.checkpoint_config.limits, &self.checkpoint_config.volume);
-        if views.is_empty() || self.now < *next_check_at {
-            return;
+    /// Releases the compacted history that the `kv` realm keeps for watches, once it is unused or the node needs the space. Returns
+    /// the time of the next check.
+    pub(super) fn release_history(&mut self) -> Nanos {
+        if !self.machine.kv().has_retained_history() {
+            return Nanos::MAX;
         }
-        *next_check_at = self.now.plus(CHECK_INTERVAL);
-        views.retain(|entry| entry.view.strong_count() > 0);
+        let is_space_needed = self.needs_memory() || self.needs_disk();
+        let kv = self.machine.unshared_mut().kv_mut();
+        if is_space_needed {
+            kv.release_all_history();
+        }
+        kv.release_history(self.now);
+        self.now.plus(HISTORY_CHECK_INTERVAL)
+    }
+
+    fn needs_memory(&self) -> bool {
+        let limits = &self.checkpoint_config.limits;
         let threshold_bytes = limits.memory_budget / MEMORY_DIVISOR;
         // Simulations set the memory budget to 0 in order to evict all leaves. That must not revoke any views.
-        let needs_memory = threshold_bytes > 0 && limits.excess_bytes() > threshold_bytes;
-        let (needs_disk, checkpoint_count) = (volume.lacks_page_space.read() > 0, volume.checkpoints.completed.read());
+        threshold_bytes > 0 && limits.excess_bytes() > threshold_bytes
+    }
+
+    fn needs_disk(&self) -> bool {
+        self.checkpoint_config.volume.lacks_page_space.read() > 0
+    }
+
+    pub(super) fn revoke_views(&mut self) {
+        if self.reads.issued_views.is_empty() || self.now < self.reads.issued_views.next_check_at {
+            return;
+        }
+        let needs_memory = self.needs_memory();
+        let needs_disk = self.needs_disk();
+        let threshold_bytes = self.checkpoint_config.limits.memory_budget / MEMORY_DIVISOR;
+        let checkpoint_count = self.checkpoint_config.volume.checkpoints.completed.read();
+
+        let IssuedViews { views, next_check_at } = &mut self.reads.issued_views;
+        *next_check_at = self.now.plus(CHECK_INTERVAL);
+        views.retain(|entry| entry.view.strong_count() > 0);
         let old_views = Vec::from_iter(views.iter_mut().filter_map(|entry| {
             let holds_memory = entry.retained_bytes(&self.machine).is_none_or(|bytes| bytes > threshold_bytes);
             let holds_checkpoint = *entry.checkpoint_count.get_or_insert(checkpoint_count) < checkpoint_count;

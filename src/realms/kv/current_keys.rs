@@ -9,13 +9,14 @@ use super::auth::Auth;
 use super::ops::{self, ArchivedQuery, ArchivedRange, FoundRef, Query};
 use super::read::RangeBuilder;
 use super::store::{KEYS, Store};
-use super::{Kv, QUERY_BASE_VISITS, VISITS_PER_TURN, prefetch_keys};
+use super::{Kv, QUERY_BASE_VISITS, prefetch_keys};
 use crate::QueryBudget;
 
 /// The newest version of each key, and the permissions that apply to it.
 pub struct CurrentKeys {
     store: Store,
     auth: Arc<Auth>,
+    query_records: usize,
 }
 
 /// Decodes a valid query for a range at the current revision.
@@ -26,7 +27,11 @@ fn current_range(query: &[u8]) -> Option<&ArchivedRange> {
 
 impl CurrentKeys {
     pub(crate) fn new(kv: &Kv) -> Option<CurrentKeys> {
-        kv.move_state.is_primary().then(|| CurrentKeys { store: kv.store.view_of_keys(), auth: kv.auth.clone() })
+        kv.move_state.is_primary().then(|| CurrentKeys {
+            store: kv.store.view_of_keys(),
+            auth: kv.auth.clone(),
+            query_records: kv.page_sizes.query_records,
+        })
     }
 
     pub(crate) fn supports(query: &[u8]) -> bool {
@@ -58,10 +63,12 @@ impl CurrentKeys {
         if keys.evicted_count() > 0 && (!range.end.is_empty() || keys.get_resident(&range.key).is_none()) {
             return false;
         }
-        let (mut builder, mut visits, revision) = (RangeBuilder::begin(out), VISITS_PER_TURN, self.store.revision);
+        let revision = self.store.revision;
+        let mut visits = self.query_records;
+        let mut builder = RangeBuilder::begin(out);
         let (next_key, _) = builder.scan_step(&self.store, range, None, revision, &mut visits, out);
         builder.finish(range, next_key, revision, out);
-        budget.spend(QUERY_BASE_VISITS + VISITS_PER_TURN - visits, out.len());
+        budget.spend(QUERY_BASE_VISITS + self.query_records - visits, out.len());
         true
     }
 }

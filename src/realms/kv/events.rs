@@ -10,6 +10,9 @@ use super::version::{Change, Version, write_deletion};
 use super::{Kv, WatchDetail};
 use crate::reply::{self, Status};
 
+/// The flag of a history query whose watch has been up to date. Such a query may read history that was compacted a moment ago.
+pub const WAS_LIVE: u16 = 1 << 15;
+
 const BOOKMARK_BYTES_MAX: usize = 128 << 10;
 
 /// The places at which scans of a tombstone's keys have stopped. A watch knows only how many events it has passed, and without a
@@ -184,6 +187,32 @@ impl EventWriter<'_> {
     }
 }
 
+impl Store {
+    /// Writes the reply to a history query. `current_revision` is ahead of this store if the store is a retained view.
+    fn write_history_page(
+        &self,
+        request: &ArchivedHistoryQuery,
+        start_revision: u64,
+        current_revision: u64,
+        visits: &mut usize,
+        out: &mut Vec<u8>,
+    ) {
+        let start = reply::begin(out);
+        out.extend_from_slice(&[0; 16]);
+        let mut writer = EventWriter { store: self, request, out, len_limit: start + RESPONSE_BYTES_MAX, group: None };
+        let next_position = writer.write_from(start_revision, request.sub_revision.to_native(), visits);
+        writer.close_group();
+
+        let (next_revision, next_sub_revision) = next_position.unwrap_or((self.revision + 1, 0));
+        let body_offset = start + reply::HEADER_BYTES;
+        out[body_offset..body_offset + 8].copy_from_slice(&next_revision.to_le_bytes());
+        out[body_offset + 8..body_offset + 12].copy_from_slice(&next_sub_revision.to_le_bytes());
+
+        let is_partial = next_revision <= current_revision;
+        reply::finish(out, start, Status::Ok, u16::from(is_partial) * reply_flag::PARTIAL, current_revision);
+    }
+}
+
 impl Kv {
     pub(super) fn query_history(
         &self,
@@ -191,29 +220,31 @@ impl Kv {
         visits: &mut usize,
         out: &mut Vec<u8>,
     ) -> Result<(), Status> {
-        let (start_revision, sub_revision) = (request.revision.to_native(), request.sub_revision.to_native());
         let with_previous = request.flags.to_native() & PREV_KV != 0;
         let detail = if with_previous { WatchDetail::WithPrevious } else { WatchDetail::Changes };
         self.watch_detail.set(self.watch_detail.get().max(detail));
-        let start_revision = if start_revision == 0 { self.store.revision + 1 } else { start_revision };
-        if start_revision < self.store.compact_revision {
-            return Err(Status::Compacted);
+
+        let was_live = request.flags.to_native() & WAS_LIVE != 0;
+        if was_live {
+            self.expect_history_reads(request.revision.to_native());
         }
-        if start_revision > self.store.revision + 1 {
+
+        let current_revision = self.store.revision;
+        let start_revision = match request.revision.to_native() {
+            0 => current_revision + 1,
+            revision => revision,
+        };
+        if start_revision > current_revision + 1 {
             return Err(Status::FutureRevision);
         }
-        let start = reply::begin(out);
-        out.extend_from_slice(&[0; 16]);
-        let mut writer =
-            EventWriter { store: &self.store, request, out, len_limit: start + RESPONSE_BYTES_MAX, group: None };
-        let next_position = writer.write_from(start_revision, sub_revision, visits);
-        writer.close_group();
-        let (is_partial, next_position) =
-            (next_position.is_some(), next_position.unwrap_or((self.store.revision + 1, 0)));
-        let body_offset = start + reply::HEADER_BYTES;
-        out[body_offset..body_offset + 8].copy_from_slice(&next_position.0.to_le_bytes());
-        out[body_offset + 8..body_offset + 12].copy_from_slice(&next_position.1.to_le_bytes());
-        reply::finish(out, start, Status::Ok, u16::from(is_partial) * reply_flag::PARTIAL, self.store.revision);
-        Ok(())
+
+        let mut write_page =
+            |store: &Store| store.write_history_page(request, start_revision, current_revision, visits, out);
+        if start_revision >= self.store.compact_revision {
+            write_page(&self.store);
+            return Ok(());
+        }
+        let view = was_live.then(|| self.retained.view_for(start_revision)).flatten();
+        view.and_then(|view| view.with_store(write_page)).ok_or(Status::Compacted)
     }
 }

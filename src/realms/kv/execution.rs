@@ -28,6 +28,8 @@ pub(super) struct Execution {
     pub atomic_records: u64,
     /// The number of records that the command's reads have scanned so far.
     pub scanned_records: u64,
+    /// The number of records that the command's finished transactions have compared.
+    pub compared_records: usize,
     /// The number of bytes that the command's reads have copied and then discarded after sorting.
     pub dropped_bytes: usize,
 }
@@ -54,6 +56,7 @@ impl Execution {
         if op_index == 0 {
             self.atomic_records = 0;
             self.scanned_records = 0;
+            self.compared_records = 0;
             self.dropped_bytes = 0;
         }
     }

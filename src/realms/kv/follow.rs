@@ -70,6 +70,7 @@ impl Kv {
         store.compact_revision = 0;
         store.change_bytes = 0;
         self.move_state.partial_changes = 0;
+        self.release_all_history();
         0
     }
 

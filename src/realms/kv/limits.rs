@@ -4,16 +4,38 @@
 
 use quorate_state::Table;
 
-use super::Kv;
-use super::ops::{ArchivedRange, ArchivedSort, flag};
+use super::ops::{ArchivedRange, ArchivedSort, GROUP_BYTES, TXN_STEPS_MAX, flag};
 use super::store::{KEYS, Store};
 use super::tombstones::scan_range;
+use super::{Kv, VISITS_PER_TURN};
 
 /// No more records are added to a command's reply once it has reached this size.
 pub(super) const REPLY_BYTES_MAX: usize = 4 << 20;
 
 /// A command starts no more range reads once it has scanned this many records.
 pub(super) const SCANNED_RECORDS_MAX: u64 = 100_000;
+
+/// The sizes at which a node splits its work. They change neither the state nor the outcome of a command, so the members need not
+/// agree on them. The simulator makes them small, so that a small state needs many pages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PageSizes {
+    /// The number of records that one query visits. It must be from 2 to `VISITS_PER_TURN`.
+    pub query_records: usize,
+    /// The number of records that a transaction compares in one turn.
+    pub compared_records: usize,
+    /// Watches read a revision from the history if its events are larger than this.
+    pub event_bytes: usize,
+}
+
+impl Default for PageSizes {
+    fn default() -> PageSizes {
+        PageSizes {
+            query_records: VISITS_PER_TURN,
+            compared_records: VISITS_PER_TURN + TXN_STEPS_MAX,
+            event_bytes: GROUP_BYTES,
+        }
+    }
+}
 
 /// Counts the records in `key..end`. An `end` of `[0]` means that the range has no upper bound. `end` must not be empty.
 pub(super) fn count_records(table: &Table, (key, end): (&[u8], &[u8])) -> u64 {

@@ -323,7 +323,10 @@ impl Kv {
                 self.store_auth();
                 self.force_watch_resync(effects);
             }
-            (Following | Fencing | Leading | Returning, MoveOp::Compact { revision }) => self.compact(revision)?,
+            (Following | Fencing | Leading | Returning, MoveOp::Compact { revision }) => {
+                self.retain_history(revision);
+                self.compact(revision)?
+            }
             // The switch: Following -> Fencing -> Leading. `Abort` returns to the phase before an unfinished switch or rollback.
             (Following, MoveOp::Prepare { password, creates_root }) if !self.move_state.is_sealed => {
                 self.move_state.is_sealed = true;

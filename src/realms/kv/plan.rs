@@ -1,23 +1,34 @@
 //! Evaluates the compares of a transaction and plans its steps.
 //!
-//! Planning takes one turn, unless it has to read many leaves from the disk. In that case it pauses, and the next turn plans
-//! again and reuses the saved results. No command runs in between, so the plan does not depend on the pauses.
+//! Planning pauses when it has compared many records, or has read many leaves from the disk. The next turn plans again and reuses
+//! the saved results. No command runs in between, so the plan does not depend on the pauses.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use super::execution::PlanItem;
+use super::execution::{Execution, PlanItem};
 use super::ops::{
     ArchivedCompare, ArchivedCompareOp, ArchivedOp, ArchivedStep, ArchivedTarget, ArchivedTxn, TXN_STEPS_MAX, flag,
 };
 use super::store::{KEYS, LATEST};
+use super::tombstones::scan_range;
 use super::version::Version;
 use super::{Kv, VISITS_PER_TURN};
 use crate::Progress;
+use crate::level::LOCKS_LEVEL;
 use crate::reply::Status;
 
-/// The maximum number of records that all compares of a transaction may visit.
-const COMPARED_RECORDS_MAX: usize = VISITS_PER_TURN + TXN_STEPS_MAX;
+/// Below `LOCKS_LEVEL`, the maximum number of records that the compares of one transaction may visit.
+const OLD_COMPARED_RECORDS_MAX: usize = VISITS_PER_TURN + TXN_STEPS_MAX;
+/// The maximum number of records that the compares of one command may visit. All later writes wait for them.
+const COMPARED_RECORDS_MAX: u32 = 1_000_000;
+
+/// A compare that continues in the next turn.
+pub(super) struct PausedCompare {
+    pub next_key: Vec<u8>,
+    pub end: Vec<u8>,
+    has_found_key: bool,
+}
 
 #[derive(Default)]
 pub(super) struct PlanState {
@@ -27,36 +38,61 @@ pub(super) struct PlanState {
     value_lengths: BTreeMap<Vec<u8>, Option<usize>>,
     /// The results of the finished compares, in the order of their evaluation.
     compare_results: Vec<bool>,
-    visited_record_count: usize,
-    /// The key at which a paused compare resumes, and whether that compare has found any key so far.
-    resume_point: Option<(Vec<u8>, bool)>,
+    /// The number of records that the transaction's compares have visited, and the number that they may visit.
+    visited_records: usize,
+    records_max: usize,
+    /// The number of records that the compares may still visit in this turn.
+    turn_records: usize,
+    pub paused_compare: Option<PausedCompare>,
+}
+
+impl PlanState {
+    fn count_visits(&mut self, record_count: usize) {
+        self.visited_records += record_count;
+        self.turn_records = self.turn_records.saturating_sub(record_count);
+    }
 }
 
 impl Kv {
-    /// Checks a transaction with `admit` and fills `plan` with the steps to execute. The plan stays empty unless the result is
+    /// Checks a transaction with `admit` and fills `execution.plan` with the steps to execute. The plan stays empty unless the result is
     /// `Done`. Subtracts the records that the compares visited from `visits`.
     pub(super) fn plan_txn(
         &mut self,
         op: &ArchivedOp,
         txn: &ArchivedTxn,
-        plan: &mut Vec<PlanItem>,
+        execution: &mut Execution,
         visits: &mut usize,
     ) -> Result<Progress, Status> {
         if self.store.tables[KEYS].evicted_count() > 0 && self.load_value_lengths(txn) == Progress::Pending {
             return Ok(Progress::Pending);
         }
+        self.plan_state.records_max = self.compare_limit(execution);
+        self.plan_state.turn_records = self.page_sizes.compared_records;
+
         let admission = if self.plan_state.is_admitted { Ok(()) } else { self.admit(op) };
-        let result = admission.and_then(|()| self.plan_node(txn, 0, plan, &mut 0));
+        let result = admission.and_then(|()| self.plan_node(txn, 0, &mut execution.plan, &mut 0));
         self.plan_state.is_admitted = result == Ok(Progress::Pending);
         if result != Ok(Progress::Done) {
-            plan.clear();
+            execution.plan.clear();
         }
+
         if result != Ok(Progress::Pending) {
-            *visits = visits.saturating_sub(std::mem::take(&mut self.plan_state.visited_record_count));
+            let visited_records = std::mem::take(&mut self.plan_state.visited_records);
+            execution.compared_records += visited_records;
+            *visits = visits.saturating_sub(visited_records);
             self.plan_state.value_lengths.clear();
             self.plan_state.compare_results.clear();
         }
         result
+    }
+
+    /// The number of records that the compares of the command's next transaction may visit.
+    fn compare_limit(&self, execution: &Execution) -> usize {
+        if self.level < LOCKS_LEVEL {
+            return OLD_COMPARED_RECORDS_MAX;
+        }
+        let command_limit = self.limits.cap(COMPARED_RECORDS_MAX) as usize;
+        command_limit.saturating_sub(execution.compared_records).max(OLD_COMPARED_RECORDS_MAX)
     }
 
     /// The length of a key's current value, or `None` if the key does not exist. Puts that keep the value or the lease need it.
@@ -126,50 +162,71 @@ impl Kv {
 
     /// Returns whether a compare holds, or `None` if its evaluation continues in the next turn.
     fn evaluate_compare(&mut self, compare: &ArchivedCompare) -> Result<Option<bool>, Status> {
-        if self.store.should_pause() {
+        if self.store.should_pause() || self.plan_state.turn_records == 0 {
             return Ok(None);
         }
+        let paused = self.plan_state.paused_compare.take();
+        if paused.is_none() && self.is_empty_range(compare) {
+            self.plan_state.count_visits(1 + self.store.tombstones.len());
+            return Ok(Some(self.holds_for(compare, None)));
+        }
+
+        let from = paused.as_ref().map_or(&compare.key[..], |paused| &paused.next_key);
+        let mut has_found_key = paused.as_ref().is_some_and(|paused| paused.has_found_key);
+        let mut all_match = true;
+        let allowed_records = self.plan_state.records_max.saturating_sub(self.plan_state.visited_records);
+        let budget = allowed_records.min(self.plan_state.turn_records);
+        let mut remaining_visits = budget;
+        let next_key = self.store.scan((from, &compare.end), LATEST, &mut remaining_visits, |_, version| {
+            has_found_key = true;
+            all_match &= self.holds_for(compare, Some(version));
+            all_match
+        });
+        let visited_records = budget - remaining_visits;
+        self.plan_state.count_visits(visited_records);
+
+        match next_key {
+            None => Ok(Some(if has_found_key { all_match } else { self.holds_for(compare, None) })),
+            Some(_) if visited_records == allowed_records => Err(Status::RangeTooLarge),
+            Some(next_key) => {
+                let end = compare.end.to_vec();
+                self.plan_state.paused_compare = Some(PausedCompare { next_key, end, has_found_key });
+                Ok(None)
+            }
+        }
+    }
+
+    /// Whether a compare names a range in which no key exists. This needs no scan, however many deleted keys the range has.
+    fn is_empty_range(&self, compare: &ArchivedCompare) -> bool {
+        self.level >= LOCKS_LEVEL
+            && !compare.end.is_empty()
+            && self.store.count_keys(scan_range((&compare.key, &compare.end))).live == 0
+    }
+
+    /// Whether a compare holds for a key with this version, or for an absent key.
+    fn holds_for(&self, compare: &ArchivedCompare, version: Option<Version<'_>>) -> bool {
         let satisfies_operator = |order: Ordering| match compare.op {
             ArchivedCompareOp::Equal => order.is_eq(),
             ArchivedCompareOp::Greater => order.is_gt(),
             ArchivedCompareOp::Less => order.is_lt(),
             ArchivedCompareOp::NotEqual => order.is_ne(),
         };
-        let matches_version = |version: Option<Version<'_>>| {
-            let compare_number = |actual: fn(&Version<'_>) -> u64, expected: u64| {
-                satisfies_operator(version.as_ref().map_or(0, actual).cmp(&expected))
-            };
-            match &compare.target {
-                ArchivedTarget::Version(n) => compare_number(|version| version.version(), n.to_native()),
-                ArchivedTarget::Create(n) => compare_number(|version| version.create_revision(), n.to_native()),
-                ArchivedTarget::Mod(n) => compare_number(|version| version.mod_revision(), n.to_native()),
-                ArchivedTarget::Lease(n) if self.level > 1 => {
-                    let actual = version.as_ref().map_or(0, Version::lease) as i64;
-                    satisfies_operator(actual.cmp(&(n.to_native() as i64))) // etcd's lease ids are signed.
-                }
-                ArchivedTarget::Lease(n) => compare_number(|version| version.lease(), n.to_native()),
-                // Every value comparison fails for an absent key, even `NotEqual`.
-                ArchivedTarget::Value(value) => {
-                    version.is_some_and(|version| satisfies_operator(version.value().cmp(value.as_slice())))
-                }
-            }
+        let compare_number = |actual: fn(&Version<'_>) -> u64, expected: u64| {
+            satisfies_operator(version.as_ref().map_or(0, actual).cmp(&expected))
         };
-        let resume_point = self.plan_state.resume_point.take();
-        let (from, mut found_any) =
-            resume_point.as_ref().map_or((&compare.key[..], false), |(key, found_any)| (key, *found_any));
-        let (mut all_match, mut remaining_visits) = (true, COMPARED_RECORDS_MAX - self.plan_state.visited_record_count);
-        let next_key = self.store.scan((from, &compare.end), LATEST, &mut remaining_visits, |_, version| {
-            found_any = true;
-            all_match &= matches_version(Some(version));
-            all_match
-        });
-        self.plan_state.visited_record_count = COMPARED_RECORDS_MAX - remaining_visits;
-        match next_key {
-            None => Ok(Some(if found_any { all_match } else { matches_version(None) })),
-            Some(_) if remaining_visits == 0 => Err(Status::RangeTooLarge),
-            Some(next_key) => {
-                self.plan_state.resume_point = Some((next_key, found_any));
-                Ok(None)
+
+        match &compare.target {
+            ArchivedTarget::Version(n) => compare_number(|version| version.version(), n.to_native()),
+            ArchivedTarget::Create(n) => compare_number(|version| version.create_revision(), n.to_native()),
+            ArchivedTarget::Mod(n) => compare_number(|version| version.mod_revision(), n.to_native()),
+            ArchivedTarget::Lease(n) if self.level > 1 => {
+                let actual = version.as_ref().map_or(0, Version::lease) as i64;
+                satisfies_operator(actual.cmp(&(n.to_native() as i64))) // etcd's lease ids are signed.
+            }
+            ArchivedTarget::Lease(n) => compare_number(|version| version.lease(), n.to_native()),
+            // Every value comparison fails for an absent key, even `NotEqual`.
+            ArchivedTarget::Value(value) => {
+                version.is_some_and(|version| satisfies_operator(version.value().cmp(value.as_slice())))
             }
         }
     }

@@ -177,6 +177,11 @@ impl<'a> Prefetcher<'a> {
     /// Requests the leaves for the next turn of a write. While an earlier write is unfinished, this may request too few leaves
     /// for a later write. That is harmless, because the leaves of each write are requested again just before it runs.
     fn add_write(&mut self, user: u32, ops: &[ArchivedOp]) {
+        let kv = self.kv;
+        if let Some(compare) = &kv.plan_state.paused_compare {
+            self.add_range((&compare.next_key, &compare.end), false, kv.page_sizes.compared_records);
+        }
+
         let execution = self.kv.execution.as_ref();
         let mut rest = ops.iter().skip(execution.map_or(0, |execution| execution.op_index));
         let (items, mut next_key) = execution.map_or((&[][..], None), |execution| execution.remaining());

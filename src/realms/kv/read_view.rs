@@ -12,7 +12,7 @@ use super::auth::Auth;
 use super::lease::LeaseRecord;
 use super::ops::{RangeParams, Record, flag};
 use super::store::{KEYS, LEASE_KEYS, LEASES, META, Store};
-use super::version::Version;
+use super::version::{Version, entry_revision};
 use crate::loss::{self, OnDamage, Unreadable};
 use crate::reply::Status;
 
@@ -34,6 +34,13 @@ impl Kv {
 }
 
 impl ReadView {
+    /// A view that can serve history queries from `revision` on.
+    pub(super) fn for_watches(store: &Store, revision: u64) -> ReadView {
+        let mut view = store.view_of_keys();
+        view.history = store.history.view_with_links(|body| entry_revision(body) < revision);
+        ReadView { store: view, error: OnceLock::new() }
+    }
+
     pub fn revision(&self) -> u64 {
         self.store.revision
     }

@@ -8,9 +8,7 @@ use quorate_state::Command;
 use super::Kv;
 use super::execution::{Execution, PlanItem, ScanState};
 use super::limits::{REPLY_BYTES_MAX, SCANNED_RECORDS_MAX};
-use super::ops::{
-    ArchivedOp, ArchivedSort, ArchivedStep, EVENTS_OMITTED, GROUP_BYTES, PREV_KV, PutRef, Write, flag, reply_flag,
-};
+use super::ops::{ArchivedOp, ArchivedSort, ArchivedStep, EVENTS_OMITTED, PREV_KV, PutRef, Write, flag, reply_flag};
 use super::read::RangeBuilder;
 use super::store::{LATEST, PreviousRef};
 use super::{VISITS_PER_TURN, WatchDetail, visits_to_work};
@@ -119,7 +117,7 @@ impl Kv {
             }
             ArchivedOp::Delete(_) => execution.plan.push(PlanItem::Delete),
             ArchivedOp::Txn(txn) => {
-                if self.plan_txn(op, txn, &mut execution.plan, visits)? == Progress::Pending {
+                if self.plan_txn(op, txn, execution, visits)? == Progress::Pending {
                     return Ok(Progress::Pending);
                 }
             }
@@ -135,6 +133,7 @@ impl Kv {
                 execution.plan.push(PlanItem::Revoke { lease });
             }
             ArchivedOp::Compact { revision } => {
+                self.retain_history(revision.to_native());
                 self.compact(revision.to_native())?;
                 reply::write_status(&mut effects.reply, Status::Ok, self.store.revision);
             }
@@ -231,6 +230,7 @@ impl Kv {
             if execution.has_omitted_events {
                 effects.changes.truncate(start + 16);
                 event_count = EVENTS_OMITTED;
+                self.expect_history_reads(self.store.revision);
             }
             close_group(self.store.revision, start, event_count, &mut effects.changes);
         }
@@ -295,7 +295,7 @@ impl Kv {
             return false;
         }
         let start = begin_group(execution, effects);
-        execution.has_omitted_events = effects.changes.len() - start > GROUP_BYTES;
+        execution.has_omitted_events = effects.changes.len() - start > self.page_sizes.event_bytes;
         !execution.has_omitted_events
     }
 

@@ -132,6 +132,14 @@ impl Links {
         }
     }
 
+    /// Copies the links of the entries from number `first` on.
+    pub fn copy_from(&self, first: u64) -> Links {
+        let first = first.max(self.first);
+        let skipped_chunks = self.position(first).0.min(self.chunks.len());
+        let first_chunk = self.first_chunk + skipped_chunks as u64;
+        Links { chunks: self.chunks[skipped_chunks..].to_vec(), first_chunk, first, ..*self }
+    }
+
     pub fn successor(&self, number: u64) -> Option<u64> {
         let next = self.get(number).next;
         if next > 0 {

@@ -1,6 +1,7 @@
 //! Checks that clients cannot tell a range tombstone from a deletion key by key.
 
 use super::*;
+use crate::level::{LOCKS_LEVEL, STORAGE_LEVEL};
 
 fn run(kv: &mut Kv, tombstone_keys: u32, kind: u8, payload: &[u8]) -> Vec<u8> {
     let ctx =
@@ -122,4 +123,60 @@ fn many_tombstones_are_compacted_after_a_delay() {
         due_commands(&mut kv, 10_000).iter().for_each(|(kind, payload)| _ = run(&mut kv, 0, *kind, payload));
     }
     assert_eq!(kv.tombstone_count(), 64);
+}
+
+fn put_keys(kv: &mut Kv, count: usize) {
+    for index in 0..count {
+        run(kv, u32::MAX, WRITE, &put(format!("k{index:05}"), "").encode());
+    }
+}
+
+/// The last key decides each compare, so a compare that stops early has the wrong result.
+#[test]
+fn a_compare_may_span_many_keys_from_the_level_of_locks_on() {
+    let compare_at = |kv: &mut Kv, level: u16| {
+        let compare =
+            Compare { key: b"k".to_vec(), end: b"l".to_vec(), op: CompareOp::Less, target: Target::Version(2) };
+        let payload = txn(vec![compare], Vec::new()).encode();
+        let bytes = apply_all_turns(kv, at_level(level), command(WRITE, &payload)).0.reply;
+        let reply = decode_reply(&bytes);
+        (reply.status, reply.flags & reply_flag::SUCCEEDED != 0)
+    };
+    let mut kv = Kv::new();
+    put_keys(&mut kv, 10_000);
+    assert_eq!(compare_at(&mut kv, STORAGE_LEVEL), (Status::RangeTooLarge, false));
+    assert_eq!(compare_at(&mut kv, LOCKS_LEVEL), (Status::Ok, true));
+
+    run(&mut kv, u32::MAX, WRITE, &put("k09999", "again").encode());
+    assert_eq!(compare_at(&mut kv, LOCKS_LEVEL), (Status::Ok, false));
+
+    run(&mut kv, u32::MAX, WRITE, &Op::Delete(delete_all()).encode());
+    assert_eq!(compare_at(&mut kv, STORAGE_LEVEL), (Status::RangeTooLarge, false));
+    assert_eq!(compare_at(&mut kv, LOCKS_LEVEL), (Status::Ok, true));
+}
+
+#[test]
+fn a_live_watch_reads_a_large_deletion_after_its_compaction() {
+    let mut kv = Kv::new();
+    put_keys(&mut kv, 3_000);
+    let new_watch = HistoryQuery { key: b"k".to_vec(), end: b"l".to_vec(), ..HistoryQuery::default() };
+    assert_eq!(watch(&kv, new_watch.clone()), []);
+
+    let late_watch = HistoryQuery { revision: kv.revision() + 1, ..new_watch };
+    let live_watch = HistoryQuery { flags: ops::WAS_LIVE, ..late_watch.clone() };
+    run(&mut kv, 100, WRITE, &Op::Delete(delete_all()).encode());
+    run(&mut kv, 100, WRITE, &put("k", "").encode());
+    let compaction = Op::Compact { revision: kv.revision() };
+    run(&mut kv, 100, WRITE, &compaction.encode());
+    while kv.tombstone_count() > 0 {
+        run(&mut kv, 100, COMPACT_STEP, &[]);
+    }
+
+    let status_of = |kv: &Kv, query: &HistoryQuery| decode_reply(&read(kv, &Query::HistoryQuery(query.clone()))).status;
+    assert_eq!(status_of(&kv, &late_watch), Status::Compacted);
+    assert_eq!(watch(&kv, live_watch.clone()).len(), 3_001);
+
+    kv.release_history(Nanos(0));
+    kv.release_history(Nanos::from_millis(5_000));
+    assert_eq!(status_of(&kv, &live_watch), Status::Compacted);
 }
