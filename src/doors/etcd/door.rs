@@ -8,16 +8,11 @@ use quorate_door::exchange::ToMover;
 use quorate_door::{
     ClientInfo, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess, TlsMode, Usage,
 };
-use quorate_realms::kv::ops::reply_flag;
 use quorate_state::RealmId;
 
-use crate::realm::{
-    TOKEN_IGNORED, TOKEN_LEASE, TOKEN_MOVER, TOKEN_RECIPE_KEY, TOKEN_V2_API, announce, ok_reply, reply_of,
-};
+use crate::realm::{TOKEN_IGNORED, TOKEN_LEASE, TOKEN_MOVER, TOKEN_RECIPE_KEY, TOKEN_V2_API, announce, reply_of};
 use crate::services::status;
-use crate::state::call::Phase;
 use crate::state::edge::Etcd;
-use crate::state::recipe::{OrphanedKey, PendingKey};
 use crate::state::relays::Caller;
 use crate::state::session::Session;
 
@@ -129,7 +124,7 @@ impl Door for Etcd {
         }
         while !self.orphaned_keys.is_empty() && sessions.has_budget(0) {
             let Some(orphan) = self.orphaned_keys.pop() else { break };
-            sessions.with_door_context(|cx| orphan.remove(cx));
+            sessions.with_door_context(|cx| self.delete_orphan(cx, orphan));
         }
         let has_jwt = self.config.jwt.is_some();
         for (caller, result) in self.passwords.take_results(self.edge_index) {
@@ -210,30 +205,9 @@ impl Etcd {
         sessions: &mut impl SessionAccess<Session>,
     ) {
         if token & TOKEN_RECIPE_KEY != 0 {
-            self.on_key_created(token as u32, outcome, sessions);
+            self.on_key_outcome(token as u32, outcome, sessions);
         } else if token != TOKEN_IGNORED {
             self.renewals.on_outcome(token, outcome, sessions);
-        }
-    }
-
-    /// Handles the outcome of the write that creates the key of a lock or an election. `id` identifies the write in
-    /// `pending_keys`.
-    fn on_key_created(&mut self, id: u32, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
-        let Some(PendingKey { conn, stream, user, key }) = self.pending_keys.remove(&id) else { return };
-        let mut is_waiting = false;
-        sessions.with_session(conn, |session, cx| {
-            let phase = session.call(stream).map(|call| &call.phase);
-            is_waiting = matches!(phase, Some(Phase::Recipe(recipe)) if recipe.is_creating_key());
-            if is_waiting {
-                session.on_outcome(self, cx, u64::from(stream), outcome);
-            }
-        });
-        // If the call has ended in the meantime, delete the key that the write has created.
-        if !is_waiting
-            && let Some(Ok(reply)) = reply_of(outcome).map(ok_reply)
-            && reply.flags & reply_flag::SUCCEEDED != 0
-        {
-            sessions.with_door_context(|cx| OrphanedKey { key, create_revision: reply.revision, user }.remove(cx));
         }
     }
 }

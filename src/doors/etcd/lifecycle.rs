@@ -228,7 +228,7 @@ impl Session {
         let Some(call) = self.call(stream) else { return };
         if let Some(key) = orphaned_key(call) {
             call.phase = Phase::Pending;
-            key.remove(cx);
+            door.delete_orphan(cx, key);
         } else if matches!(call.phase, Phase::Parked | Phase::Compressed) {
             let withheld_bytes = std::mem::take(&mut call.message).len();
             self.conn().server.release_credit(withheld_bytes, cx.out());

@@ -28,7 +28,7 @@ pub(crate) const TOKEN_MOVER: u64 = 1 << 37;
 /// Marks the token of a precheck: a read that checks the permission for a write before the write enters the log. If
 /// `TOKEN_RESOLVE` is also set, that write is the lookup of a simple (non-JWT) auth token.
 pub(crate) const TOKEN_PRECHECK: u64 = 1 << 38;
-/// Marks the token of the door's own write that creates the key of a lock or election. The low 32 bits identify its `PendingKey`.
+/// Marks the token of the door's own write to the key of a lock or election. The low 32 bits identify its `KeyWrite`.
 pub(crate) const TOKEN_RECIPE_KEY: u64 = 1 << 39;
 /// Marks the token of a request to the leader's lease timers.
 pub(crate) const TOKEN_LEASE: u64 = 1 << 40;

@@ -2,11 +2,12 @@
 
 pub mod auth;
 pub mod dispatch;
+pub mod election;
+pub mod lock;
 pub mod long_reads;
 pub mod maintenance;
 pub mod members;
 pub mod precheck;
-pub mod recipes;
 pub mod renewals;
 pub mod status;
 pub mod v2;

@@ -26,7 +26,7 @@ use crate::realm::{
     TOKEN_IGNORED, TOKEN_LEASE, kv_command, kv_write, malformed_reply, ok_reply, propose, read, request_full_view,
     request_view,
 };
-use crate::services::{auth, members, recipes, status};
+use crate::services::{auth, election, lock, members, status};
 use crate::state::call::{Phase, Request};
 use crate::state::edge::Etcd;
 use crate::state::history_scan::{HashPermit, HistoryScan};
@@ -134,13 +134,21 @@ impl Session {
                 self.store_request(stream, message);
             }
             Method::Health | Method::HealthWatch | Method::HealthList => return self.execute_health(cx, request),
-            Method::Unlock | Method::Resign | Method::Proclaim => {
+            Method::Resign | Method::Proclaim => {
                 check_size(message)?;
-                propose(cx, token, recipes::first_write(method, message)?)?
+                propose(cx, token, election::leader_write(method, message)?)?
             }
-            Method::Lock | Method::Campaign | Method::Leader | Method::Observe => {
+            Method::Lock | Method::Campaign => {
                 check_size(message)?;
-                phase = door.start_recipe(cx, request)?
+                phase = door.start_contender(cx, request)?
+            }
+            Method::Unlock => {
+                check_size(message)?;
+                phase = self.start_unlock(cx, request)?
+            }
+            Method::Leader | Method::Observe => {
+                check_size(message)?;
+                phase = election::start_observer(cx, request)?
             }
             _ => self.execute_auth(door, cx, request)?,
         }
@@ -166,9 +174,12 @@ impl Session {
         let request = std::mem::take(&mut call.message);
         let phase = std::mem::replace(&mut call.phase, Phase::Pending);
         let is_guarded = matches!(phase, Phase::GuardedPut);
-        if let Phase::Recipe(recipe) = phase {
+        if matches!(phase, Phase::Unlocking) && reply.flags & reply_flag::SUCCEEDED == 0 {
+            return Err(lock::locked_again());
+        }
+        if let Phase::Contending(contender) = phase {
             cx.user = call.user;
-            return self.on_recipe_reply(door, cx, stream, recipe, &reply);
+            return self.on_lease_granted(door, cx, stream, *contender, &reply);
         }
         if method == Method::Proclaim && reply.flags & reply_flag::SUCCEEDED == 0 {
             return Err(rpc_error(code::UNKNOWN, "election: not leader"));
@@ -211,13 +222,9 @@ impl Session {
         cx.user = call.user; // The call may continue with another query.
         match std::mem::replace(&mut call.phase, Phase::Pending) {
             Phase::Range(options) => self.on_range(door, cx, stream, options, bytes),
-            Phase::Recipe(recipe) => match ok_reply(bytes) {
-                Ok(reply) => self.on_contenders(door, cx, stream, recipe, &reply),
-                Err(rejection) => {
-                    call.phase = Phase::Recipe(recipe); // Restore the recipe so that failing the call deletes its key.
-                    Err(rejection)
-                }
-            },
+            Phase::Contending(contender) => self.on_queue_page(door, cx, stream, contender, bytes),
+            Phase::Observing(observer) => self.on_candidates_page(door, cx, stream, observer, bytes),
+            Phase::Unlocking => self.on_unlock_read(cx, stream, bytes),
             Phase::Authorized if method == Method::MemberList => {
                 let members = cluster::members(cx.cluster_view(), door.config.peer_scheme(), ok_reply(bytes)?.body);
                 let header = Header::new(cx.cluster_view()).to_message(0);

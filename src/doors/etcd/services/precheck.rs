@@ -16,7 +16,7 @@ use crate::codec::methods::Method;
 use crate::codec::write;
 use crate::realm::{TOKEN_PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, malformed_reply, ok_reply};
 use crate::services::dispatch::{check_size, validate};
-use crate::services::{auth, recipes, status};
+use crate::services::{auth, election, lock, status};
 use crate::state::call::{Phase, Request};
 use crate::state::edge::Etcd;
 use crate::state::session::Session;
@@ -40,7 +40,8 @@ fn build_command(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<(u8, 
         Method::Grant | Method::TimeToLive => Vec::new(), // Any user may call these methods.
         Method::Alarm | Method::Downgrade => return Ok((ops::MAINTAIN, status::parse(method, message)?.encode())),
         _ if method.is_auth_method() => return Ok((ops::AUTH, auth::precheck_op(door, method, message)?.encode())),
-        _ => write::encode(recipes::first_write(method, message)?)?,
+        Method::Proclaim | Method::Resign => write::encode(election::leader_write(method, message)?)?,
+        _ => write::encode(lock::first_write(method, message)?)?,
     };
     Ok((ops::WRITE, payload))
 }

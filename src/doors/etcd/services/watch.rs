@@ -8,12 +8,12 @@ use quorate_realms::reply::{Reply, Status};
 use quorate_wire::etcd::{self, WatchCancelRequest, WatchCreateRequest, WatchResponse};
 use quorate_wire::protobuf::{Value, fields, number_in, put_bytes, put_message, put_number, put_prefix, take_varint};
 
-use crate::codec::grpc;
+use crate::codec::grpc::{self, RpcResult, code, rpc_error};
+use crate::codec::methods::Method;
 use crate::codec::records::{Header, put_event};
 use crate::realm::read;
-use crate::state::call::Phase;
+use crate::services::election;
 use crate::state::edge::Etcd;
-use crate::state::recipe::{RecipeStep, read_contenders};
 use crate::state::session::{Connection, Session};
 use crate::state::watches::{DeferredResponse, WatchState};
 
@@ -30,27 +30,20 @@ const TOKEN_DEFERRED: u64 = 1 << 60;
 pub(crate) const TOKEN_WATCH_MASK: u64 = TOKEN_COMPACTED | TOKEN_TICK | TOKEN_DEFERRED;
 
 impl Session {
-    /// Handles the end of the watch on which a lock or election call waits, for example after a compaction. The call rereads the
-    /// contenders' keys and opens a new watch.
-    pub(crate) fn on_recipe_watch_ended(&mut self, cx: &mut Cx<'_>, stream: u32) {
-        if let Some(call) = self.call(stream)
-            && let Phase::Recipe(recipe) = &mut call.phase
-        {
-            recipe.watch_number = 0;
+    /// Passes the encoded events of an internal watch to its lock or election call.
+    fn on_internal_events<'a>(&mut self, cx: &mut Cx<'_>, stream: u32, mut events: impl Iterator<Item = &'a [u8]>) {
+        if self.method(stream) == Some(Method::Observe) {
+            events.for_each(|event| self.on_candidate_event(cx, stream, event));
+        } else if events.any(election::is_deletion) {
+            self.wake_contender(cx, stream);
         }
-        self.wake_recipe(cx, stream);
     }
 
-    /// Makes a lock or election call reread the contenders' keys after a watched key has changed.
-    pub(crate) fn wake_recipe(&mut self, cx: &mut Cx<'_>, stream: u32) {
-        let Some(call) = self.call(stream) else { return };
-        cx.user = call.user;
-        let Phase::Recipe(recipe) = &mut call.phase else { return };
-        if let Some(scan) = &mut recipe.leader_scan {
-            scan.is_stale = true;
-        } else if recipe.step == RecipeStep::Waiting {
-            recipe.step = RecipeStep::Reading;
-            read_contenders(cx, stream, recipe, Consistency::Local, None);
+    /// Makes a lock or election call read its keys again after its watch has ended, for example because of a compaction.
+    fn on_internal_watch_ended(&mut self, cx: &mut Cx<'_>, stream: u32) {
+        match self.method(stream) {
+            Some(Method::Observe) => self.wake_observer(cx, stream),
+            _ => self.wake_contender(cx, stream),
         }
     }
 
@@ -125,8 +118,7 @@ impl Session {
         }
     }
 
-    /// Opens the watch on which a lock or election call waits for changes after `revision`. Returns the watch's number (see
-    /// `WatchTable`), or 0 if there are too many watches.
+    /// Opens the watch on which a lock or election call waits for changes after `revision`.
     pub(crate) fn open_internal_watch(
         &mut self,
         door: &mut Etcd,
@@ -134,11 +126,15 @@ impl Session {
         stream: u32,
         (key, end): (&[u8], &[u8]),
         revision: u64,
-    ) -> u64 {
+    ) -> RpcResult {
         let id = self.conn().watches.last_number as i64 + 1;
         let request =
             WatchRequest { key, end, revision: revision + 1, sub_revision: 0, with_previous: false, user: cx.user };
-        self.open_watch(door, cx, WatchState { stream, id, is_internal: true, ..WatchState::default() }, &request)
+        match self.open_watch(door, cx, WatchState { stream, id, is_internal: true, ..WatchState::default() }, &request)
+        {
+            0 => Err(rpc_error(code::RESOURCE_EXHAUSTED, "too many watches: see the server's limits")),
+            _ => Ok(()),
+        }
     }
 
     /// Opens a watch. Returns its number (see `WatchTable`), or 0 if there are too many watches.
@@ -271,7 +267,7 @@ impl Session {
         watch.is_idle = false;
         let (stream, id, fragment) = (watch.stream, watch.id, watch.fragment);
         if watch.is_internal {
-            return self.wake_recipe(cx, stream);
+            return self.on_internal_events(cx, stream, events);
         }
         let mut event_count = 0;
         let mut rest = events.inspect(|_| event_count += 1).peekable();
@@ -405,7 +401,7 @@ impl Watcher for Session {
         }
         let Some(WatchState { stream, id, is_created, .. }) = self.drop_watch(watch_number) else { return };
         if is_internal {
-            return self.on_recipe_watch_ended(cx, stream);
+            return self.on_internal_watch_ended(cx, stream);
         }
         let reason = status.map_or(grpc::TIMED_OUT, grpc::Rejection::from).to_rpc_error_string().into();
         let id = if is_created { id } else { -1 };

@@ -10,7 +10,7 @@ use crate::codec::range::RangeOptions;
 use crate::jobs::Job;
 use crate::state::history_scan::HistoryScan;
 use crate::state::range_scan::RangeScan;
-use crate::state::recipe::{OrphanedKey, Recipe};
+use crate::state::recipe::{Contender, Observer, OrphanedKey};
 
 /// A complete request message of a call.
 #[derive(Clone, Copy)]
@@ -78,7 +78,10 @@ pub(crate) enum Phase {
     QueuedHash {
         not_before: Nanos,
     },
-    Recipe(Box<Recipe>),
+    Contending(Box<Contender>),
+    Observing(Box<Observer>),
+    /// An `Unlock` awaits the current revision, or the reply to its conditional deletion.
+    Unlocking,
     /// The caller has passed the permission check. The call awaits the members' names and client URLs.
     Authorized,
     /// The call awaits the leader's response to a membership change.
@@ -88,9 +91,7 @@ pub(crate) enum Phase {
 /// Returns the lock or election key that must be deleted if the call fails or is cancelled.
 pub fn orphaned_key(call: &Call) -> Option<OrphanedKey> {
     match &call.phase {
-        Phase::Recipe(recipe) if recipe.is_creator => {
-            Some(OrphanedKey { key: recipe.key.clone(), create_revision: recipe.create_revision, user: call.user })
-        }
+        Phase::Contending(contender) => contender.orphaned_key(call.user),
         _ => None,
     }
 }

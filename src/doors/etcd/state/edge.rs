@@ -10,7 +10,7 @@ use quorate_door::watch::Watches;
 use crate::config::Config;
 use crate::jobs::JobQueue;
 use crate::metrics::EdgeMetrics;
-use crate::state::recipe::{OrphanedKey, PendingKey};
+use crate::state::recipe::{KeyWrite, OrphanedKey};
 use crate::state::relays::Relays;
 use crate::state::renewals::RenewalBatcher;
 use crate::state::users::TokenCache;
@@ -26,10 +26,10 @@ pub struct Etcd {
     pub(crate) tokens: TokenCache,
     pub(crate) passwords: Arc<JobQueue>,
     /// Pending writes of lock and election keys, by id.
-    pub(crate) pending_keys: BTreeMap<u32, PendingKey>,
-    pub(crate) last_pending_key_id: u32,
+    pub(crate) key_writes: BTreeMap<u32, KeyWrite>,
+    pub(crate) last_key_write_id: u32,
     pub(crate) relays: Relays,
-    /// Lock and election keys to delete because their connections have closed.
+    /// Lock and election keys to delete because their calls have ended.
     pub(crate) orphaned_keys: Vec<OrphanedKey>,
     pub(crate) edge_index: u8,
     /// Whether this edge has proposed the node's name and client URLs since it started.
@@ -50,8 +50,8 @@ impl Etcd {
             edge_index,
             passwords,
             tokens: TokenCache::default(),
-            pending_keys: BTreeMap::new(),
-            last_pending_key_id: 0,
+            key_writes: BTreeMap::new(),
+            last_key_write_id: 0,
             relays: Relays::new(edge_index, config.mover.clone(), config.forward_budget.clone()),
             orphaned_keys: Vec::new(),
             config,

@@ -1,63 +1,132 @@
-//! The state of lock and election calls, and the keys that they create.
+//! The state of calls to the Lock and Election services. ZooKeeper's documentation calls locks and elections recipes.
 //!
-//! A client may disconnect before its key is written, so the outcome of that write goes to the door and not to the session. The
-//! door continues the call, or deletes the key if the call has ended. It deletes only a key that the call created, and uses the
-//! caller's permissions.
+//! The modules `services::lock` and `services::election` describe the calls.
 
 use quorate_base::ConnId;
 use quorate_door::{Consistency, Cx};
-use quorate_realms::kv::ops::{self, Compare, CompareOp, Node, Op, Put, RangeParams, Step, Target, Txn, flag};
+use quorate_realms::kv::ops::{self, Compare, CompareOp, Node, Op, RangeParams, RangeResult, Step, Target, Txn};
+use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
 
-/// The state of a call to the Lock or Election service. The name comes from ZooKeeper, which calls locks and elections recipes.
+use crate::codec::grpc::RpcResult;
+use crate::realm::{malformed_reply, ok_reply};
+
+/// A call of `Lock` or `Campaign`.
 #[derive(Debug, Default)]
-pub struct Recipe {
+pub struct Contender {
     pub name: Vec<u8>,
     pub lease: u64,
-    pub value: Vec<u8>,
-    /// The caller's key.
+    /// The value of a campaign, until this call has written it.
+    pub value: Option<Vec<u8>>,
     pub key: Vec<u8>,
     /// The create revision of `key`, or 0 while it is unknown.
     pub create_revision: u64,
-    /// Whether this call created the key, and so must delete it on failure.
-    pub is_creator: bool,
-    pub step: RecipeStep,
-    /// The number (see `WatchTable`) of the watch on which the call waits, or 0 if the call has no watch.
-    pub watch_number: u64,
-    /// The create revision and the key of the newest contender that is older than the caller, among the keys read so far.
-    pub predecessor: Option<(u64, Vec<u8>)>,
-    pub has_found_own_key: bool,
-    /// The leader's key and mod revision in the last response of an `Observe` call.
-    pub last_sent_leader: (Vec<u8>, u64),
-    pub leader_scan: Option<LeaderScan>,
-}
-
-/// A search for the leader of an election whose candidates do not fit into one reply of the realm.
-#[derive(Debug, Default)]
-pub struct LeaderScan {
-    /// The store's revision when the first page of candidates was read.
-    pub revision: u64,
-    /// The encoded record of the oldest candidate so far.
-    pub oldest: Vec<u8>,
-    /// Whether a candidate's key has changed since the first page was read. An `Observe` call must then scan again.
-    pub is_stale: bool,
+    /// The revision at which this call has written the key, or 0 if it has not.
+    pub written_revision: u64,
+    pub step: ContenderStep,
+    pub scan: PrefixScan,
+    pub queue: QueuePosition,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum RecipeStep {
+pub enum ContenderStep {
     #[default]
     GrantingLease,
     CreatingKey,
+    /// The call writes a key that another call has written last.
+    ClaimingKey,
     Reading,
+    /// The call watches its predecessor.
     Waiting,
 }
 
-/// Builds a transaction that runs `then` if the key has the given create revision, and `otherwise` if not. A create revision of 0
-/// means that the key is absent.
-pub(crate) fn txn_if_created_at(key: &[u8], create_revision: u64, then: Vec<Step>, otherwise: Vec<Step>) -> Op {
-    let (op, target) = (CompareOp::Equal, Target::Create(create_revision));
-    let compares = vec![Compare { key: key.to_vec(), end: Vec::new(), op, target }];
-    Op::Txn(Txn { nodes: vec![Node { compares, then, otherwise }] })
+/// What a contender has found in the pages that it has read so far.
+#[derive(Debug, Default)]
+pub struct QueuePosition {
+    /// The mod revision of the contender's own key.
+    pub mod_revision: Option<u64>,
+    /// The newest key that is older than the contender's.
+    pub predecessor: Option<Predecessor>,
+}
+
+#[derive(Debug)]
+pub struct Predecessor {
+    pub key: Vec<u8>,
+    pub create_revision: u64,
+}
+
+/// A call of `Leader` or `Observe`.
+#[derive(Debug, Default)]
+pub struct Observer {
+    pub name: Vec<u8>,
+    /// The search for the leader, while it runs. The call ignores the events of its watch meanwhile.
+    pub search: Option<LeaderSearch>,
+    /// The leader's key in the last response, or `None` if the election has no leader.
+    pub leader_key: Option<Vec<u8>>,
+    /// The mod revision of that key.
+    pub leader_revision: u64,
+}
+
+#[derive(Debug, Default)]
+pub struct LeaderSearch {
+    pub scan: PrefixScan,
+    pub has_page: bool,
+    /// The encoded record of the oldest candidate so far.
+    pub oldest: Vec<u8>,
+}
+
+/// Reads the keys of a lock or an election in pages. All pages show the same revision.
+#[derive(Debug, Default)]
+pub struct PrefixScan {
+    params: RangeParams,
+}
+
+/// One reply to a `PrefixScan`.
+pub struct Page<'a> {
+    pub records: &'a [u8],
+    /// The first key of the next page, unless this page is the last.
+    pub next_key: Option<&'a [u8]>,
+    /// The number of revisions that the store is ahead of the scan.
+    pub lag: u64,
+}
+
+impl PrefixScan {
+    /// Requests the first page. Without a revision in `params`, the read is linearizable.
+    pub fn start(cx: &mut Cx<'_>, stream: u32, name: &[u8], params: RangeParams) -> PrefixScan {
+        let consistency = if params.revision == 0 { Consistency::Linearizable } else { Consistency::Local };
+        let (key, end) = prefix_range(name);
+        cx.read(RealmId::Kv, consistency, u64::from(stream), |out| ops::write_range(out, &key, &end, &params));
+        PrefixScan { params }
+    }
+
+    /// Requests the page that begins with `next_key`.
+    pub fn read_next(&self, cx: &mut Cx<'_>, stream: u32, name: &[u8], next_key: &[u8]) {
+        let (_, end) = prefix_range(name);
+        let write_query = |out: &mut Vec<u8>| ops::write_range(out, next_key, &end, &self.params);
+        cx.read(RealmId::Kv, Consistency::Local, u64::from(stream), write_query);
+    }
+
+    /// Decodes a reply. Returns `None` if this node cannot read the scan's revision, so that the caller must start a new scan.
+    pub fn accept<'a>(&mut self, bytes: &'a [u8]) -> RpcResult<Option<Page<'a>>> {
+        let status = Reply::decode(&mut &bytes[..]).map(|reply| reply.status);
+        if matches!(status, Some(Status::Compacted | Status::FutureRevision)) {
+            return Ok(None);
+        }
+        let reply = ok_reply(bytes)?;
+        let result = RangeResult::parse(reply.body).ok_or(malformed_reply())?;
+
+        if self.params.revision == 0 {
+            self.params.revision = reply.revision;
+        }
+        let next_key = (reply.flags & ops::reply_flag::PARTIAL != 0).then_some(result.next_key);
+        let lag = reply.revision.saturating_sub(self.params.revision);
+        Ok(Some(Page { records: result.bytes, next_key, lag }))
+    }
+
+    /// The revision of all pages. It is known once the first page has arrived.
+    pub fn revision(&self) -> u64 {
+        self.params.revision
+    }
 }
 
 /// The key range of all contenders for a lock or election.
@@ -65,48 +134,41 @@ pub fn prefix_range(name: &[u8]) -> (Vec<u8>, Vec<u8>) {
     ([name, b"/"].concat(), [name, b"0"].concat())
 }
 
-impl Recipe {
-    pub fn put_step(&self) -> Step {
-        Step::Put(Put { key: self.key.clone(), value: self.value.clone(), lease: self.lease, flags: 0 })
-    }
-
-    /// Whether the write of the caller's key is pending.
-    pub fn is_creating_key(&self) -> bool {
-        self.step == RecipeStep::CreatingKey
-    }
+pub fn compare(key: &[u8], op: CompareOp, target: Target) -> Compare {
+    Compare { key: key.to_vec(), end: Vec::new(), op, target }
 }
 
-/// Reads the contenders' keys that are no newer than the caller's key, or all of them if the caller has no key. `start_key`
-/// continues a partial read. After a watch event a local read suffices, because the local state has produced the event.
-pub fn read_contenders(
-    cx: &mut Cx<'_>,
-    stream: u32,
-    recipe: &Recipe,
-    consistency: Consistency,
-    start_key: Option<&[u8]>,
-) {
-    let (key, end) = prefix_range(&recipe.name);
-    let flags = if recipe.create_revision > 0 { flag::KEYS_ONLY } else { 0 };
-    let params = RangeParams { max_create: recipe.create_revision, flags, ..RangeParams::default() };
-    cx.read(RealmId::Kv, consistency, u64::from(stream), |out| {
-        ops::write_range(out, start_key.unwrap_or(&key), &end, &params);
-    });
+/// Holds if the key has this create revision. A create revision of 0 means that the key is absent.
+pub fn is_created_at(key: &[u8], create_revision: u64) -> Compare {
+    compare(key, CompareOp::Equal, Target::Create(create_revision))
 }
 
-/// A pending write that creates the key of a lock or election call.
+/// A transaction that runs `step` if all compares hold.
+pub fn txn_if(compares: Vec<Compare>, step: Step) -> Op {
+    Op::Txn(Txn { nodes: vec![Node { compares, then: vec![step], otherwise: Vec::new() }] })
+}
+
+/// A pending write of a contender's key. Its outcome goes to the door instead of the session, because the client may disconnect
+/// before the write ends.
 #[derive(Debug)]
-pub struct PendingKey {
-    pub conn: ConnId,
-    pub stream: u32,
-    pub user: u32,
-    pub key: Vec<u8>,
+pub enum KeyWrite {
+    /// Creates or claims the key. If the call has ended by then, the door deletes `orphan`.
+    Put {
+        conn: ConnId,
+        stream: u32,
+        orphan: Option<OrphanedKey>,
+    },
+    Delete(OrphanedKey),
 }
 
-/// A key that was created by a call that has failed or was cancelled.
+/// The key of a call that has failed or was cancelled.
 #[derive(Debug)]
 pub struct OrphanedKey {
     pub key: Vec<u8>,
-    /// The key is deleted only if it still has this create revision, because another call may have recreated it.
-    pub create_revision: u64,
+    /// The revision of the call's write. If the key has another mod revision, a later call has claimed it, and it must stay.
+    pub mod_revision: u64,
+    /// The caller, whose permissions apply to the deletion.
     pub user: u32,
+    /// The number of deletions whose outcome was unknown.
+    pub failed_attempts: u8,
 }

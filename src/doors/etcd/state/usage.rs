@@ -6,7 +6,7 @@ use quorate_wire::server::MemoryUsage;
 use crate::codec::http1::Http1;
 use crate::state::call::{Call, Phase};
 use crate::state::http::{HttpStream, Route};
-use crate::state::recipe::Recipe;
+use crate::state::recipe::{Contender, Observer};
 use crate::state::renewals::Renewal;
 use crate::state::session::{Connection, Session};
 use crate::state::watches::{DeferredResponse, WatchState};
@@ -61,10 +61,18 @@ fn call_memory(call: &Call) -> MemoryUsage {
     match &call.phase {
         Phase::RangeScan(scan) => MemoryUsage { input, output: scan.memory_bytes() },
         Phase::HistoryScan(scan) => MemoryUsage { input, output: SCAN_BYTES + scan.memory_bytes },
-        // A lock or election call holds its name, and up to three keys that begin with that name.
-        Phase::Recipe(recipe) => MemoryUsage {
-            input: input + size_of::<Recipe>() + 4 * recipe.name.len() + recipe.value.len(),
-            output: recipe.leader_scan.as_ref().map_or(0, |scan| scan.oldest.len()),
+        // A contender holds its name, and up to three keys that begin with that name.
+        Phase::Contending(contender) => {
+            let key_bytes = 4 * contender.name.len();
+            let value_bytes = contender.value.as_ref().map_or(0, Vec::len);
+            MemoryUsage { input: input + size_of::<Contender>() + key_bytes + value_bytes, output: 0 }
+        }
+        Phase::Observing(observer) => MemoryUsage {
+            input: input
+                + size_of::<Observer>()
+                + observer.name.len()
+                + observer.leader_key.as_ref().map_or(0, Vec::len),
+            output: observer.search.as_ref().map_or(0, |search| search.oldest.len()),
         },
         _ => MemoryUsage { input, output: 0 },
     }

@@ -1,5 +1,7 @@
 //! Tests of locks and elections, mostly with clients that disconnect or lack permissions.
 
+use quorate_realms::kv::ops::{Op, Put, WRITE};
+use quorate_state::{Envelope, RealmId};
 use quorate_wire::protobuf::{bytes_field, number_in};
 
 use super::http::post;
@@ -107,4 +109,59 @@ fn the_leader_is_the_oldest_candidate_of_all_pages() {
     }
     let (response, ..) = client.call(&mut world, "/v3electionpb.Election/Leader", &bytes(1, b"e"));
     assert_eq!(bytes_field(bytes_field(&response, 2), 1), b"e/149");
+}
+
+/// Checks that the deletion for a cancelled call does not take the key from a retry with the same lease.
+#[test]
+fn a_cancelled_call_leaves_the_key_to_its_retry() {
+    let (mut world, mut holder) = setup();
+    holder.grant_lease(&mut world, LEASE);
+    holder.grant_lease(&mut world, 7);
+    assert_eq!(holder.call(&mut world, LOCK, &lock_request(7, b"k")).1, 0);
+
+    let first_call = send_via_gateway(&mut world, 2, "/v3/lock/lock", "aw==");
+    world.run_until_idle();
+    let retry = send_via_gateway(&mut world, 3, "/v3/lock/lock", "aw==");
+    world.run_until_idle();
+    world.disconnect(first_call);
+    world.run_until_idle();
+    assert_eq!(count_keys(&mut world, &mut holder, "k"), 2);
+
+    // The retry has taken over the key, so its end deletes it.
+    world.disconnect(retry);
+    world.run_until_idle();
+    assert_eq!(count_keys(&mut world, &mut holder, "k"), 1);
+}
+
+/// Checks that an `Unlock` which enters the log after a later `Lock` does not release that lock.
+#[test]
+fn a_late_unlock_does_not_release_a_later_lock() {
+    let (mut world, mut client) = setup();
+    client.grant_lease(&mut world, LEASE);
+    assert_eq!(client.call(&mut world, LOCK, &lock_request(LEASE, b"k")).1, 0);
+
+    let unlock = client.encode_calls("/v3lockpb.Lock/Unlock", &bytes(1, b"k/beef"), 1);
+    world.send_bytes(client.conn, &unlock);
+    while world.turn() {}
+    world.apply();
+
+    // The put stands for the claim of a `Lock` at another member. It enters the log after `Unlock` has read the revision.
+    let claim = Op::Put(Put { key: b"k/beef".to_vec(), ..Put::default() });
+    world.apply_command(Envelope { realm: RealmId::Kv as u8, kind: WRITE, ..Envelope::default() }, &claim.encode());
+    assert_eq!(status_codes(&client.exchange(&mut world, &[])), [14]);
+    assert_eq!(count_keys(&mut world, &mut client, "k"), 1);
+}
+
+#[test]
+fn unlock_needs_no_permission_to_read() {
+    let mut world = world();
+    enable_auth(&mut world);
+    let mut root = Client::with_subject(&mut world, 1, Some("CN=root"));
+    assert_eq!(root.call(&mut world, PUT, &bytes(1, b"x/beef")).1, 0);
+    let grant_request = pair(b"writer", &[number(1, 1), bytes(2, b"x/beef")].concat());
+    assert_eq!(root.call(&mut world, "/etcdserverpb.Auth/RoleGrantPermission", &grant_request).1, 0);
+
+    let mut ann = Client::with_subject(&mut world, 2, Some("CN=ann"));
+    assert_eq!(ann.call(&mut world, "/v3lockpb.Lock/Unlock", &bytes(1, b"x/beef")).1, 0);
+    assert_eq!(count_keys(&mut world, &mut root, "x"), 0);
 }
