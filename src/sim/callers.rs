@@ -23,6 +23,8 @@ use consul::oracle::CatalogOracle;
 pub use consul::oracle::HOST_PORT;
 use consul::watcher::Watcher;
 use etcd::EtcdClient;
+use etcd::contender::Contender;
+use etcd::observer::Observer;
 use native::NativeClient;
 use native_workload::Workload;
 use oracle::abbreviate_bytes;
@@ -55,6 +57,10 @@ const EVENT_DELAY_MAX: Nanos = Nanos(6_000_000_000);
 /// `OUTAGE_DURATION`. The other servers must take over its health checks.
 const OUTAGE_START: Nanos = Nanos(5_000_000_000);
 const OUTAGE_DURATION: Nanos = Nanos(9_000_000_000);
+/// In worlds with elections, the etcd clients from this id on compete for a lock.
+const FIRST_CONTENDER: usize = FIRST_ETCD_CLIENT + 1;
+/// The id of the etcd client that observes the holders of that lock.
+const OBSERVER: usize = FIRST_CONTENDER + 4;
 /// The id of the first Consul client that registers services.
 const FIRST_HOST: usize = FIRST_CONSUL_CLIENT + 5;
 /// The id of the first Consul client that only runs blocking queries.
@@ -99,6 +105,11 @@ trait ProtocolClient {
     /// Handles received bytes and returns the bytes to send in response.
     fn receive(&mut self, now: Nanos, bytes: &[u8], shared: &mut SharedState) -> Result<Vec<u8>>;
 
+    /// Checks the invariants that can break while the client receives nothing. Called before each of its steps.
+    fn check(&mut self, _now: Nanos, _shared: &SharedState) -> Result<()> {
+        Ok(())
+    }
+
     /// Describes a committed change that one of the client's watches has not received.
     fn missed_event(&self, _shared: &SharedState) -> Option<String> {
         None
@@ -111,11 +122,13 @@ struct ClientSlot {
 }
 
 impl ClientSlot {
-    fn new(client_id: usize, rng: Rng) -> ClientSlot {
+    fn new(client_id: usize, rng: Rng, swarm: &SwarmConfig) -> ClientSlot {
         let conn = ClientConn { client_id, rng, ..ClientConn::default() };
         let client: Box<dyn ProtocolClient> = match client_id {
             ..FIRST_ZK_CLIENT => Box::new(NativeClient::new(conn)),
             FIRST_ZK_CLIENT..FIRST_ETCD_CLIENT => Box::new(ZkClient::new(conn)),
+            FIRST_CONTENDER..OBSERVER if swarm.has_elections => Box::new(Contender::new(conn)),
+            OBSERVER => Box::new(Observer::new(conn)),
             FIRST_ETCD_CLIENT..FIRST_CONSUL_CLIENT => Box::new(EtcdClient::new(conn)),
             FIRST_CONSUL_CLIENT..FIRST_HOST => Box::new(ConsulClient::new(conn)),
             FIRST_HOST..FIRST_WATCHER => Box::new(ServiceHost::new(conn)),
@@ -169,7 +182,7 @@ impl Callers {
     pub fn new(rng: &mut Rng, swarm: &SwarmConfig) -> Callers {
         let command_bytes_max =
             swarm.params.batch_max().min(quorate_doors::native::wire::BODY_MAX as usize + 512) - 1024;
-        let workload = Workload {
+        let mut workload = Workload {
             bulk_count_max: if rng.chance(0.7) || !swarm.has_large_requests {
                 swarm.work_limits.map_or(0, |limits| 10 + 2 * u64::from(limits.tombstone_keys))
             } else {
@@ -180,11 +193,23 @@ impl Callers {
             session_chance: *rng.pick(&[0.0, 0.5, 1.0]),
             pipeline_depth: rng.between(1, 12) as usize,
             has_keeper_requests: swarm.has_keeper_requests,
+            has_compactions: swarm.has_compactions,
         };
+        if swarm.has_elections {
+            workload.pipeline_depth = 1;
+        }
         let has_other_doors = swarm.has_zk_clients || swarm.has_etcd_clients || swarm.has_consul_clients;
-        let native_count = if has_other_doors { 2 } else { 4 };
+        let native_count = match has_other_doors {
+            _ if swarm.has_elections => 0,
+            true => 2,
+            false => 4,
+        };
         let zk_ids = if swarm.has_zk_clients { FIRST_ZK_CLIENT..FIRST_ZK_CLIENT + 4 } else { 0..0 };
-        let etcd_ids = if swarm.has_etcd_clients { FIRST_ETCD_CLIENT..FIRST_ETCD_CLIENT + 4 } else { 0..0 };
+        let etcd_ids = match swarm.has_etcd_clients {
+            true if swarm.has_elections => FIRST_ETCD_CLIENT..OBSERVER + 1,
+            true => FIRST_ETCD_CLIENT..FIRST_ETCD_CLIENT + 4,
+            false => 0..0,
+        };
         let consul_ids = match swarm.datacenter {
             Some(_) => FIRST_AGENT..FIRST_REMOTE_CLIENT + 3,
             None if swarm.has_consul_clients => FIRST_CONSUL_CLIENT..FIRST_AGENT,
@@ -192,8 +217,8 @@ impl Callers {
         };
         let client_ids = (0..native_count).chain(zk_ids).chain(etcd_ids).chain(consul_ids);
         Callers {
-            slots: client_ids.map(|client_id| (client_id, ClientSlot::new(client_id, rng.fork()))).collect(),
-            shared: SharedState::new(workload),
+            slots: client_ids.map(|client_id| (client_id, ClientSlot::new(client_id, rng.fork(), swarm))).collect(),
+            shared: SharedState::new(workload, swarm.is_calm),
             think_time_us: 1 << rng.between(10, 14),
             ..Callers::default()
         }
@@ -360,6 +385,10 @@ impl World {
         self.net.now = now;
         let Callers { slots, shared, think_time_us, .. } = &mut *callers;
         let slot = slots.get_mut(&client_id).expect("only existing clients have events");
+        if let Err(error) = slot.client.check(now, shared) {
+            self.fail(error);
+        }
+        let should_close = slot.client.conn().should_close;
         let rng = &mut slot.client.conn().rng;
         let pause = Nanos(1_000 * rng.between(*think_time_us / 2, *think_time_us));
         let (should_dial, should_disconnect) = (rng.chance(0.3), phase == Phase::Faults && rng.chance(0.005));
@@ -378,7 +407,9 @@ impl World {
             DialState::Dialling(_) if now.since(slot.socket.dialled_at) > RESPONSE_TIMEOUT => {
                 slot.socket.close(&mut self.net)
             }
-            DialState::Connected(_) if is_overdue || should_disconnect => slot.disconnect(&mut self.net, shared),
+            DialState::Connected(_) if is_overdue || should_disconnect || should_close => {
+                slot.disconnect(&mut self.net, shared)
+            }
             DialState::Connected(_) if slot.client.conn().is_ready => {
                 // Clients slow down once the run has enough responses.
                 let is_active =

@@ -5,10 +5,12 @@
 
 use quorate_base::{Nanos, NodeId, Rng};
 use quorate_journal::Params;
+use quorate_realms::kv::PageSizes;
 use quorate_realms::machine::{FEATURE_LEVEL, OLDEST_LEVEL};
 use quorate_storage::CheckpointLimits;
 
 use crate::disk::DiskOptions;
+use crate::elections::small_pages;
 use crate::net::NetOptions;
 
 macro_rules! fault_kinds {
@@ -173,6 +175,17 @@ pub struct SwarmConfig {
     /// The name of this cluster, in a world with two Consul datacenters.
     pub datacenter: Option<&'static str>,
     pub has_etcd_clients: bool,
+    /// Whether most etcd clients use the Lock and Election services.
+    pub has_elections: bool,
+    /// Whether the world has no faults.
+    pub is_calm: bool,
+    /// Whether the servers and the etcd clients compact the history. Otherwise deleted keys accumulate.
+    pub has_compactions: bool,
+    pub page_sizes: PageSizes,
+    /// A factor for the time between the turns of a busy node. With slow turns, writes arrive between the pages of a read.
+    pub turn_time_factor: u64,
+    /// See `OrderLimits::proposal_timeout`.
+    pub proposal_timeout: Nanos,
     /// Whether callers may send large values, and hundreds of keys in one request.
     pub has_large_requests: bool,
     pub work_limits: Option<quorate_realms::WorkLimits>,
@@ -204,7 +217,17 @@ impl SwarmConfig {
 
     pub fn random(rng: &mut Rng) -> SwarmConfig {
         let mut side_rng = Rng::new(rng.clone().next_u64() ^ 0xd15c);
-        SwarmConfig::random_base(rng).maybe_shrink_disks(&mut side_rng).randomize_checkpoints(&mut side_rng)
+        let swarm = SwarmConfig::random_base(rng).maybe_shrink_disks(&mut side_rng);
+        swarm.randomize_checkpoints(&mut side_rng).randomize_thresholds(&mut side_rng)
+    }
+
+    /// Lowers thresholds that only a large state or a long fault would reach otherwise.
+    fn randomize_thresholds(mut self, rng: &mut Rng) -> SwarmConfig {
+        self.proposal_timeout = Nanos::from_millis(*rng.pick(&[100, 500, 3_000]));
+        if rng.chance(0.5) {
+            self.page_sizes = small_pages(rng);
+        }
+        self
     }
 
     /// Like `random`, but always has more than one voter.
@@ -346,6 +369,12 @@ impl SwarmConfig {
             has_keeper_requests: false,
             datacenter: None,
             has_etcd_clients: false,
+            has_elections: false,
+            is_calm: false,
+            has_compactions: true,
+            page_sizes: PageSizes::default(),
+            turn_time_factor: 1,
+            proposal_timeout: Nanos::MAX,
             has_consul_clients: false,
             has_dns: false,
             has_large_requests: true,

@@ -20,6 +20,7 @@ mod cores;
 mod datacenters;
 pub mod disk;
 mod durability;
+mod elections;
 mod epilogue;
 mod faults;
 mod final_checks;

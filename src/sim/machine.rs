@@ -269,6 +269,8 @@ pub fn tuning(swarm: &SwarmConfig, seed: u64) -> Tuning {
     tuning.order.reclaim_interval = Nanos::from_millis(1_000);
     tuning.order.idle_disk_bytes = 512 << 10;
     tuning.order.work_limits = swarm.work_limits;
+    tuning.order.proposal_timeout = swarm.proposal_timeout;
+    tuning.kv_page_sizes = swarm.page_sizes;
     tuning.order.log_params = swarm.params;
     tuning.checkpoints.spare_page_bytes = 8 << 10;
     tuning.window_bytes = 64 << 10;
@@ -462,7 +464,8 @@ fn build_edge(origin: Origin, channels: EdgeChannels, swarm: &SwarmConfig, zk_st
     let password_worker = JobQueue::new(4, usize::from(origin.edge_id()) + 1);
     // Leaders compact revisions older than this.
     let retention = Retention::Period(Nanos::from_millis(500).0);
-    let policy = swarm.has_etcd_clients.then_some(StoragePolicy { retention, ..StoragePolicy::default() });
+    let is_compacting = swarm.has_etcd_clients && swarm.has_compactions;
+    let policy = is_compacting.then_some(StoragePolicy { retention, ..StoragePolicy::default() });
     let config = etcd::Config { storage_policy: policy, ..etcd::Config::default() };
     let etcd = Etcd::new(origin.edge_id(), Arc::new(config), Arc::default(), Arc::new(password_worker));
     let native = Some(native::Native::default());

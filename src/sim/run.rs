@@ -29,6 +29,8 @@ pub enum Scenario {
     Edges,
     /// Like `Edges`, with many range tombstones.
     Deletions,
+    /// Adds clients of etcd's Lock and Election services.
+    Elections,
     /// Sends the commands that affect the most records to a large state.
     LongCommands,
     /// Damages all members, and limits their memory and their disks.
@@ -61,6 +63,7 @@ pub fn run(scenario: Scenario, seed: u64, prints_trace: bool) -> RunResult {
         Scenario::Cores => World::with_cores(seed),
         Scenario::Edges => World::with_edges(seed),
         Scenario::Deletions => World::with_deletions(seed),
+        Scenario::Elections => World::with_elections(seed),
         Scenario::LongCommands => World::with_work_limit(seed),
         Scenario::Storage => World::with_storage_limits(seed),
         Scenario::Outsiders => World::with_outsiders(seed),

@@ -37,6 +37,8 @@ impl World {
                             completed_requests
                                 .extend(in_flight.commands.remove(&sequence).map(|request| (request, reply)));
                         }
+                        let expired = in_flight.commands.extract_if(..=outcomes.last_expired, |_, _| true);
+                        lost_requests.extend(expired.map(|(_, request)| request));
                     }
                     EdgeOut::ReadResponses(responses) => {
                         for (tag, reply) in decode_replies(&responses.items, &responses.bytes) {

@@ -28,6 +28,10 @@ stats! {
     keeper_replies,
     agent_repairs,
     forwarded_writes,
+    /// This counter and the next two are for etcd's Lock and Election services.
+    locks_granted,
+    lock_timeouts,
+    leaders_observed,
     /// The number of injected faults.
     faults,
     /// The number of processes that faults have killed.
@@ -221,6 +225,12 @@ impl Stats {
                 ("writes in the other datacenter", self.forwarded_writes),
             ],
             Scenario::LongCommands => vec![("range tombstones at once", self.tombstones)],
+            Scenario::Elections => vec![
+                ("locks granted", self.locks_granted),
+                ("calls for a lock that timed out", self.lock_timeouts),
+                ("values of leaders observed", self.leaders_observed),
+                ("leases and sessions that expired", self.leases_expired),
+            ],
             Scenario::Deletions => vec![
                 ("range tombstones at once", self.tombstones),
                 ("snapshot installs", self.installs),
@@ -314,6 +324,7 @@ impl fmt::Display for Stats {
             _ if self.leaderless_native_reads > 0 => Scenario::FirstSeconds,
             _ if self.damage_rounds > 0 => Scenario::Storage,
             _ if self.keeper_replies > 0 => Scenario::Keeper,
+            _ if self.leaders_observed > 0 => Scenario::Elections,
             _ if self.agent_repairs > 0 => Scenario::Datacenters,
             (0, 0) => Scenario::Plain,
             (0, _) if self.etcd_replies > 0 => Scenario::Etcd,

@@ -64,6 +64,8 @@ impl World {
             net_options: NetOptions::default(),
             snapshot_bytes: 1 << 20,
             feature_level: FEATURE_LEVEL,
+            page_sizes: Default::default(),
+            proposal_timeout: Nanos::MAX,
             has_upgrades: false,
             restores_old_disk: false,
             loses_all_copies: false,

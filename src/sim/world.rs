@@ -520,7 +520,8 @@ impl World {
         self.collect_responses(node);
         self.fire_traps(node);
         if turn.has_more_work {
-            let processing_time = Nanos(1_000 * self.rng.between(1, 10) * self.machines[node].slowdown_factor);
+            let time_factor = self.machines[node].slowdown_factor.max(self.swarm.turn_time_factor);
+            let processing_time = Nanos(1_000 * self.rng.between(1, 10) * time_factor);
             self.wake(node, processing_time);
         } else if deadline < Nanos(u64::MAX / 2) {
             self.wake(node, Nanos(deadline.0.saturating_sub(now.0)));

@@ -2,7 +2,9 @@
 //! checks each response against the log.
 
 mod codec;
+pub mod contender;
 mod members;
+pub mod observer;
 mod watch;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -15,7 +17,7 @@ use quorate_base::checksum::hash128;
 use quorate_doors::etcd::encode_command;
 use quorate_mover::translate::{encode_request, range_request};
 use quorate_realms::kv::model::generator::OpGenerator;
-use quorate_realms::kv::ops::{Grant, Op, Range, Sort, Step, flag};
+use quorate_realms::kv::ops::{Delete, Grant, Op, Range, Sort, Step, flag};
 use quorate_wire::client::{GrpcClient, GrpcEvent};
 use quorate_wire::etcd::{
     EmptyRequest, LeaseGrantResponse, LeaseId, LeaseKeepAliveResponse, LockRequest, LockResponse, RangeRequest,
@@ -64,6 +66,7 @@ enum PendingCall {
         is_streamed: bool,
     },
     Members,
+    Compact,
     Lock,
     Unlock,
 }
@@ -197,6 +200,10 @@ impl EtcdClient {
                     LockRequest { name: LOCK_NAME.into(), lease: *self.conn.rng.pick(&self.leases) }.encode_to_vec();
                 self.call(now, out, rpc::LOCK.path, &message, PendingCall::Lock);
             }
+            86..89 if shared.workload.has_compactions => {
+                let put = Op::Put(generator.put());
+                self.delete_and_compact(now, shared, out, &put);
+            }
             _ => {
                 let mut range = generator.range();
                 simplify_range(&mut range);
@@ -221,6 +228,22 @@ impl EtcdClient {
         }
         let min_revision = shared.acked_revision;
         self.call(now, out, path, &message, PendingCall::Write { payload_hash, kind, min_revision });
+    }
+
+    /// Deletes many keys, puts one, and compacts before any watch can have read the deletion from the history. The client does not
+    /// know the revision of its put, so it tries several.
+    fn delete_and_compact(&mut self, now: Nanos, shared: &mut SharedState, out: &mut Vec<u8>, put: &Op) {
+        let delete = Op::Delete(Delete { key: b"k".to_vec(), end: b"l".to_vec(), flags: 0 });
+        self.write(now, shared, out, RequestOp::DELETE_RANGE, &delete);
+        self.write(now, shared, out, RequestOp::PUT, put);
+
+        for offset in [2, 4, 8] {
+            let compact = Op::Compact { revision: shared.acked_revision + offset };
+            let (path, message) = encode_request(&compact);
+            if shared.try_register_write(hash128(&compact.encode())) {
+                self.call(now, out, path, &message, PendingCall::Compact);
+            }
+        }
     }
 
     fn send_lease_op(&mut self, now: Nanos, shared: &mut SharedState, out: &mut Vec<u8>, op: Op) {
@@ -320,7 +343,7 @@ impl EtcdClient {
                     }
                 }
             }
-            Some(PendingCall::Members | PendingCall::Unlock) => {}
+            Some(PendingCall::Members | PendingCall::Compact | PendingCall::Unlock) => {}
             Some(PendingCall::Lock) => {
                 self.lock_key = decode::<LockResponse>(&message)?.key;
                 if self.lock_key.is_empty() {
@@ -364,7 +387,7 @@ impl EtcdClient {
                 }
                 self.observe_revision(revision, shared)
             }
-            (0, _) => Ok(()),
+            (0, _) | (OUT_OF_RANGE | RESOURCE_EXHAUSTED, PendingCall::Compact) => Ok(()),
             (code, PendingCall::Members) if members::is_expected_status(code) => Ok(()),
             // The lease may have expired before or during the wait for the lock.
             (UNKNOWN | NOT_FOUND | RESOURCE_EXHAUSTED, PendingCall::Lock)
@@ -419,6 +442,8 @@ impl EtcdClient {
             let watch = self.watches.remove(&id).context("30: a watch ends that is not open")?;
             shared.stats.watches_compacted += u64::from(compact_revision != 0);
             ensure!(watch.is_cancelling || compact_revision != 0, "30: a watch ends: {}", response.cancel_reason);
+            let must_last = shared.is_calm && watch.is_up_to_date && !watch.is_cancelling;
+            ensure!(!must_last, "30: the compaction to revision {compact_revision} has cancelled an up-to-date watch");
             return Ok(revision);
         }
         if !response.events.is_empty() {

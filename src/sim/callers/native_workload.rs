@@ -20,6 +20,7 @@ pub struct Workload {
     /// The maximum number of pending requests per client.
     pub pipeline_depth: usize,
     pub has_keeper_requests: bool,
+    pub has_compactions: bool,
 }
 
 /// The request generator of one client.

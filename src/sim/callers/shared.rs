@@ -23,6 +23,10 @@ pub struct SharedState {
     pub acked_revision: u64,
     /// The highest zxid that any client has seen.
     pub acked_zxid: u64,
+    /// The create revision of the key that has last won the lock of the etcd contenders.
+    pub last_lock_token: u64,
+    /// Whether the world has no faults.
+    pub is_calm: bool,
     /// The hashes of all writes sent so far.
     write_hashes: HashSet<u128>,
     last_id: u64,
@@ -30,8 +34,8 @@ pub struct SharedState {
 }
 
 impl SharedState {
-    pub fn new(workload: Workload) -> SharedState {
-        SharedState { workload, oracle: ModelOracle::new(), last_id: 1_000, ..SharedState::default() }
+    pub fn new(workload: Workload, is_calm: bool) -> SharedState {
+        SharedState { workload, is_calm, oracle: ModelOracle::new(), last_id: 1_000, ..SharedState::default() }
     }
 
     /// Returns a number that is unique in the run.

@@ -52,6 +52,9 @@ pub struct Args {
     /// Run worlds in which many deletions write a range tombstone.
     #[arg(long, group = "scenario")]
     pub deletions: bool,
+    /// Run worlds with clients of etcd's Lock and Election services.
+    #[arg(long, group = "scenario")]
+    pub elections: bool,
     /// Run worlds that check the work of each command on a large state.
     #[arg(long, group = "scenario")]
     pub long_commands: bool,
@@ -119,6 +122,7 @@ impl Args {
             (self.cores, Scenario::Cores),
             (self.edges, Scenario::Edges),
             (self.deletions, Scenario::Deletions),
+            (self.elections, Scenario::Elections),
             (self.long_commands, Scenario::LongCommands),
             (self.storage, Scenario::Storage),
             (self.outsiders, Scenario::Outsiders),
@@ -183,6 +187,7 @@ fn report_failure(scenario: Scenario, seed: u64, result: &Result<RunResult>) -> 
             Scenario::Cores => " --cores",
             Scenario::Edges => " --edges",
             Scenario::Deletions => " --deletions",
+            Scenario::Elections => " --elections",
             Scenario::LongCommands => " --long-commands",
             Scenario::Storage => " --storage",
             Scenario::Outsiders => " --outsiders",

@@ -65,6 +65,11 @@ fn deletions() {
 }
 
 #[test]
+fn etcd_locks_and_elections() {
+    check(Scenario::Elections, 3);
+}
+
+#[test]
 fn long_commands() {
     check(Scenario::LongCommands, 4);
 }

@@ -26,6 +26,8 @@ pub struct Watch {
     allows_fragments: bool,
     /// Whether the client has sent a request to cancel the watch.
     pub is_cancelling: bool,
+    /// Whether the watch has reached its server's current revision on this connection.
+    pub is_up_to_date: bool,
 }
 
 impl Watch {
@@ -46,6 +48,7 @@ impl Watch {
             wants_prev_kv: has_bit(2),
             allows_fragments: has_bit(3),
             is_cancelling: false,
+            is_up_to_date: false,
         }
     }
 
@@ -72,6 +75,7 @@ impl Watch {
     }
 
     pub fn on_created(&mut self, oracle: &ModelOracle, revision: u64) {
+        self.is_up_to_date = self.resume_revision == 0;
         if self.resume_revision == 0 {
             self.start_revision = revision + 1;
             self.resume_revision = revision + 1;
@@ -143,6 +147,7 @@ impl Watch {
             );
         }
         self.resume_revision = self.resume_revision.max(revision + 1);
+        self.is_up_to_date = true;
         Ok(())
     }
 }
