@@ -97,7 +97,7 @@ impl RandomClient for NativeClient {
             RequestKind::CancelWatch => self.watch_request_ids.pop().unwrap_or(0).to_le_bytes().to_vec(),
             RequestKind::Ping => dict.text(rng).to_vec(),
         };
-        let flags = if request_id.is_multiple_of(2) { wire::ARCHIVED } else { 0 };
+        let flags = if request_id.is_multiple_of(2) { wire::ARCHIVED | wire::CONFIRMED | wire::PROGRESS } else { 0 };
         wire::put_flagged_frame(out, kind as u8, flags, request_id, &body);
         format!("{kind:?}")
     }

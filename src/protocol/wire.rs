@@ -13,7 +13,7 @@
 //! | `CloseSession` | session u64 | `Reply` |
 //! | `Watch` | `ops::HistoryQuery`, an archive; revision 0: from now on | `Reply` without a body, then `Event`s |
 //! | `CancelWatch` | request id of the `Watch`, u64 | `WatchEnded` with that id |
-//! | `KeepAlive` | lease u64 | `Reply` to a query for that lease |
+//! | `KeepAlive` | lease u64 | `Reply` to a query for that lease (see `CONFIRMED`) |
 //! | `Ping` | anything | `Pong` |
 //!
 //! The server may respond to any request with `Error`. The client gives each request an id below `REQUEST_MAX`, and the response
@@ -27,9 +27,17 @@ pub const HEADER_BYTES: usize = 16;
 /// The offset of the `kind` byte in a frame header.
 pub const KIND_OFFSET: usize = 5;
 
-/// The flag with which a range read asks for a `Found` response. A failed read still gets a `Reply`. Other requests and servers up
-/// to 0.3 ignore the flag.
+/// The flag with which a range read asks for a `Found` response. A failed read still gets a `Reply`. Other requests and servers
+/// up to 0.3 ignore the flag.
 pub const ARCHIVED: u16 = 1;
+
+/// The flag with which a `KeepAlive` asks for a response only after the leader has renewed the lease. Without it, the renewal may
+/// be lost although the response reports success. Servers up to 0.4.0 ignore the flag.
+pub const CONFIRMED: u16 = 2;
+
+/// The flag with which a read of `Query::Totals` asks for the progress of the connection's watches. The `Reply` has the same flag
+/// if all of them have been sent their events up to its revision. Servers up to 0.4.0 ignore the flag.
+pub const PROGRESS: u16 = 4;
 
 /// The protocol version.
 pub const VERSION: u8 = 1;

@@ -11,6 +11,7 @@
 
 mod events;
 mod interval_tree;
+mod progress;
 
 use std::collections::VecDeque;
 

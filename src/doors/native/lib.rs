@@ -2,11 +2,12 @@
 //!
 //! Start with [`Native`], the door of one edge, and [`Session`], the state of one connection. The door validates a write's body
 //! once and uses it as the command's payload. A response is a frame header followed by the realm's reply. The only commands that
-//! a client can submit are `kv` writes and the opening and closing of its own session.
+//! a client can submit are `kv` writes, lease renewals, and the opening and closing of its own session.
 
 mod exactly_once;
 mod precheck;
 mod rejection;
+mod renewals;
 mod server;
 mod session;
 mod sessions;

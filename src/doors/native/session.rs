@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use quorate_base::Nanos;
+use quorate_base::{Nanos, work};
 use quorate_door::watch::{self, Events, HistoryPage, UNSENT_BYTES_MAX, WatchRequest, WatchSet, Watcher};
 use quorate_door::{Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason, WriteHeader};
 use quorate_realms::kv::ops::{self, GuardedPut, PlainPut, Record};
@@ -12,6 +12,7 @@ use rkyv::rancor::Failure;
 
 use crate::Native;
 use crate::rejection::{Rejection, send_error};
+use crate::renewals::{PENDING_RENEWALS_MAX, Renewal};
 use crate::wire::{self, ErrorCode, Header, Hello, ParseResult, REQUEST_MAX, RequestKind, ResponseKind, Welcome};
 
 /// One connection's state. Keep it small, because a node may have many idle connections.
@@ -35,6 +36,9 @@ pub struct Session {
     pub(super) leases: Vec<u64>,
     /// The request ids of the pending reads, other than single-key reads.
     pending_list_ids: Vec<u64>,
+    pub(super) pending_renewals: Vec<Renewal>,
+    /// The request id of the pending read that has asked for `wire::PROGRESS`.
+    progress_request_id: Option<u64>,
 }
 
 /// The token of a precheck's read. A watch with the highest request id would get the same token, so `on_watch` rejects that id.
@@ -75,6 +79,8 @@ impl Session {
             watch_set: WatchSet::default(),
             leases: Vec::new(),
             pending_list_ids: Vec::new(),
+            pending_renewals: Vec::new(),
+            progress_request_id: None,
         }
     }
 
@@ -111,13 +117,15 @@ impl Session {
         Consumed { bytes: bytes.len() - rest.len(), stop }
     }
 
-    /// Whether to stop reading requests, because the client has too much unread output or too many pending list requests.
+    /// Whether to stop reading requests, because the client has too much unread output or too many pending lists or renewals.
     fn is_backpressured(&self, cx: &mut Cx<'_>) -> bool {
         let is_output_full = cx.out_len() > UNSENT_BYTES_MAX;
         if is_output_full {
             cx.alarm_when_drained();
         }
-        is_output_full || self.pending_list_ids.len() >= PENDING_LISTS_MAX
+        is_output_full
+            || self.pending_list_ids.len() >= PENDING_LISTS_MAX
+            || self.pending_renewals.len() >= PENDING_RENEWALS_MAX
     }
 
     fn on_frame(&mut self, door: &mut Native, cx: &mut Cx<'_>, header: &Header, body: &[u8]) -> Result<(), Rejection> {
@@ -139,7 +147,7 @@ impl Session {
             RequestKind::CloseSession => self.on_close(door, cx, request_id, body),
             RequestKind::Watch => self.on_watch(door, cx, request_id, body),
             RequestKind::CancelWatch => self.on_cancel(door, cx, body),
-            RequestKind::KeepAlive => self.on_keep_alive(door, cx, request_id, body),
+            RequestKind::KeepAlive => self.on_keep_alive(door, cx, header, body),
             RequestKind::Ping => {
                 wire::put_frame(cx.out(), ResponseKind::Pong as u8, request_id, &[]);
                 Ok(())
@@ -195,7 +203,10 @@ impl Session {
         body: &[u8],
     ) -> Result<(), Rejection> {
         let query = ops::Query::open(body).ok_or(ErrorCode::Malformed)?;
-        if !matches!(query, ops::ArchivedQuery::Range(range) if range.end.is_empty()) {
+        let wants_progress = flags & wire::PROGRESS != 0 && matches!(query, ops::ArchivedQuery::Totals);
+        if wants_progress && self.progress_request_id.is_none() {
+            self.progress_request_id = Some(request_id);
+        } else if !matches!(query, ops::ArchivedQuery::Range(range) if range.end.is_empty()) {
             self.pending_list_ids.push(request_id);
         }
         let needs_revision_check = consistency == Consistency::Local && self.min_revision > 0;
@@ -237,13 +248,13 @@ impl Session {
         Ok(())
     }
 
-    /// Sends a keep-alive and then reads the lease. The keep-alive reaches the leader first, so if the read finds the lease, the
-    /// lease existed when the keep-alive arrived.
+    /// Sends a keep-alive, to which the leader responds only if the lease has ended. The client's response comes from a confirmed
+    /// renewal if it has asked for one, and from a read of the lease otherwise.
     fn on_keep_alive(
         &mut self,
         door: &mut Native,
         cx: &mut Cx<'_>,
-        request_id: u64,
+        &Header { request_id, flags, .. }: &Header,
         body: &[u8],
     ) -> Result<(), Rejection> {
         let lease = wire::decode_u64(body).ok_or(ErrorCode::Malformed)?;
@@ -251,12 +262,19 @@ impl Session {
         if self.leases.len() < LEASES_MAX && door.lease_holders.insert((lease, cx.conn)) {
             self.leases.push(lease);
         }
+        if flags & wire::CONFIRMED != 0 {
+            self.renew(cx, Renewal { request_id, lease });
+            return Ok(());
+        }
         let query = ops::Query::Lease { lease, keys: false, from: Vec::new() }.encode();
         cx.read(RealmId::Kv, Consistency::Linearizable, request_id, |out| out.extend_from_slice(&query));
         Ok(())
     }
 
     pub(super) fn on_outcome(&mut self, cx: &mut Cx<'_>, request_id: u64, outcome: Outcome<'_>) {
+        if let Some(renewal) = self.take_renewal(request_id) {
+            return renewal.respond(cx, outcome.reply());
+        }
         match outcome {
             Outcome::Done { reply, .. } => wire::put_frame(cx.out(), ResponseKind::Reply as u8, request_id, reply),
             Outcome::Unknown => send_error(cx, request_id, &ErrorCode::UnknownOutcome.into()),
@@ -271,7 +289,11 @@ impl Session {
         if token & watch::TOKEN_BIT != 0 {
             return door.watches.on_read_result(self, cx, token, reply);
         }
+        if let Some(renewal) = self.take_renewal(token) {
+            return self.on_leader_reply(cx, renewal, reply.unwrap_or_default());
+        }
         let request_id = token & (REQUEST_MAX - 1);
+        let wants_progress = self.progress_request_id.take_if(|id| *id == request_id).is_some();
         if let Some(index) = self.pending_list_ids.iter().position(|id| *id == request_id) {
             self.pending_list_ids.swap_remove(index);
         }
@@ -284,6 +306,7 @@ impl Session {
             self.min_revision = 0; // A node's revision never decreases, so later reads need no check.
         }
         match result {
+            ReadResult::Reply(bytes) if wants_progress => self.send_progress(door, cx, request_id, bytes),
             ReadResult::Reply(bytes) => wire::put_frame(cx.out(), ResponseKind::Reply as u8, request_id, bytes),
             ReadResult::Found(found, page) => {
                 let (out, length) = (cx.send_buffer(), found.archive_len() as u32);
@@ -293,6 +316,12 @@ impl Session {
             _ => return send_error(cx, request_id, &ErrorCode::Unconfirmed.into()),
         }
         door.watches.resume(self, cx);
+    }
+
+    fn send_progress(&self, door: &Native, cx: &mut Cx<'_>, request_id: u64, reply: &[u8]) {
+        cx.spend(self.watch_set.len() * work::RECORD_COST / 4);
+        let flags = if door.watches.are_all_live(&self.watch_set) { wire::PROGRESS } else { 0 };
+        wire::put_flagged_frame(cx.out(), ResponseKind::Reply as u8, flags, request_id, reply);
     }
 
     pub(super) fn on_alarm(&mut self, door: &mut Native, cx: &mut Cx<'_>) {
