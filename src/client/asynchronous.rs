@@ -1,21 +1,25 @@
 //! The async client. It works with any executor, because a background thread handles the connection.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use futures_channel::oneshot;
 use quorate_protocol::ops::{Delete, Grant, HistoryQuery, Op, Put, Range, Txn};
 
+use crate::background::Background;
 use crate::calls::{Calls, Request};
+use crate::recipes::Recipes;
 use crate::worker::{self, Command, Handle};
 use crate::{Changes, Config, Deleted, Error, Kv, Lease, Outcome, Ranged, Totals, WatchId};
 
 /// A client with async calls. Its clones share one connection, and their concurrent requests are pipelined. The connection closes
-/// when the last clone and the last watch are dropped.
+/// when the last clone, watch, lease and lock are dropped.
 ///
 /// Dropping the future of a write does not cancel the write.
 #[derive(Clone)]
 pub struct AsyncClient {
     worker: Arc<Handle>,
+    /// Starts with the first lease, lock or election.
+    background: Arc<OnceLock<Result<Background, Error>>>,
     reads_locally: bool,
 }
 
@@ -39,7 +43,8 @@ macro_rules! asynchronous {
 impl AsyncClient {
     /// Connects, and opens an exactly-once session if one is configured.
     pub async fn connect(config: Config) -> Result<AsyncClient, Error> {
-        Ok(AsyncClient { worker: Arc::new(worker::spawn(config).await?), reads_locally: false })
+        let worker = Arc::new(worker::spawn(config).await?);
+        Ok(AsyncClient { worker, background: Arc::default(), reads_locally: false })
     }
 
     /// See [`Client::local_reads`](crate::Client::local_reads). The setting applies to this clone only.
@@ -51,8 +56,16 @@ impl AsyncClient {
 
     /// Watches a key range, starting at the revision in `query`. If that revision is 0, only future changes are reported.
     pub async fn watch(&self, query: HistoryQuery) -> Result<AsyncWatch, Error> {
-        let id = self.worker.submit(|reply| Command::Watch(query, reply)).await??;
-        Ok(AsyncWatch { worker: self.worker.clone(), id, pending_changes: None })
+        // The value exists before the request, so that a dropped future cancels the watch.
+        let watch = AsyncWatch { worker: self.worker.clone(), id: self.worker.new_watch_id(), pending_changes: None };
+        self.worker.submit(|reply| Command::Watch(watch.id, query, reply)).await??;
+        Ok(watch)
+    }
+
+    pub(crate) fn recipes(&self) -> Result<Recipes, Error> {
+        let background = self.background.get_or_init(Background::start).clone()?;
+        let client = AsyncClient { reads_locally: false, ..self.clone() };
+        Ok(Recipes { client, background, timeout: self.worker.timeout })
     }
 }
 

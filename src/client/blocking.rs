@@ -1,5 +1,7 @@
 //! The blocking client.
 
+pub(crate) mod recipes;
+
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -7,6 +9,7 @@ use std::time::Duration;
 use quorate_protocol::found::{ArchivedFound, ArchivedKv};
 use quorate_protocol::ops::{Delete, Grant, HistoryQuery, Op, Put, Range, Txn};
 
+use super::asynchronous::AsyncClient;
 use super::calls::{Calls, Request};
 use super::config::Config;
 use super::error::Error;
@@ -18,6 +21,8 @@ use super::watch::{Changes, WatchId};
 pub struct Client {
     pipe: Pipe,
     reads_locally: bool,
+    /// The second connection, which renews leases while the application does other things. It opens with the first lease.
+    lease_client: Option<AsyncClient>,
 }
 
 macro_rules! blocking {
@@ -30,7 +35,7 @@ macro_rules! blocking {
 
 impl Client {
     pub fn connect(config: Config) -> Result<Client, Error> {
-        Ok(Client { pipe: Pipe::connect(config)?, reads_locally: false })
+        Ok(Client { pipe: Pipe::connect(config)?, reads_locally: false, lease_client: None })
     }
 
     /// The underlying [`Pipe`], through which several requests can be in flight at once.

@@ -2,19 +2,25 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_tls::{self as tls, TlsError};
+
+const FAILOVER_TIMEOUT_MIN: Duration = Duration::from_millis(20);
+const FOREVER: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// The server addresses and connection settings of a client.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The `host:port` address of each server's native door. The client tries them in turn.
+    /// The `host:port` address of each server's native door. The client prefers the first, and tries the others in turn.
     pub servers: Vec<String>,
     /// The timeout for connecting to one server, including the handshake.
     pub connect_timeout: Duration,
     /// The timeout of a request, including all reconnections.
     pub timeout: Duration,
+    /// How soon the client leaves a server that has vanished or has lost its peers. The client pings after half of this time, and
+    /// asks the other servers after the other half. It leaves only if one of them responds.
+    pub failover_timeout: Duration,
     /// If set, writes use an exactly-once session with these parameters.
     pub session: Option<Session>,
     /// The TLS settings, or `None` for plaintext.
@@ -58,6 +64,7 @@ impl Config {
             servers: servers.into_iter().map(Into::into).collect(),
             connect_timeout: Duration::from_secs(2),
             timeout: Duration::from_secs(10),
+            failover_timeout: Duration::from_secs(1),
             session: None,
             tls: None,
             outstanding_max: 1024,
@@ -87,4 +94,19 @@ impl Config {
         self.timeout = timeout;
         self
     }
+
+    pub fn failover_timeout(mut self, timeout: Duration) -> Config {
+        self.failover_timeout = timeout;
+        self
+    }
+
+    /// A fraction of `failover_timeout`.
+    pub(crate) fn failover_part(&self, divisor: u32) -> Duration {
+        self.failover_timeout.clamp(FAILOVER_TIMEOUT_MIN, FOREVER) / divisor
+    }
+}
+
+/// The time at which `timeout` ends. Unlike an addition, this accepts `Duration::MAX`.
+pub(crate) fn deadline_after(timeout: Duration) -> Instant {
+    Instant::now() + timeout.min(FOREVER)
 }

@@ -5,14 +5,23 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quorate_protocol::ops::Query;
 use quorate_protocol::wire::{self, ErrorCode, Header, Hello, ParseResult, RequestKind, ResponseKind, Welcome};
 use quorate_tls::Socket;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConfig;
 
+use crate::config::deadline_after;
+
 pub(super) struct Connection {
     socket: Socket,
     output: Vec<u8>,
+    /// The number of bytes at the start of `output` that have been sent.
+    sent_bytes: usize,
+    /// Whether the last flush has left output behind, because the server was not reading.
+    pub(super) is_blocked: bool,
+    /// The frame of a ping. It is encoded once, so that a ping allocates nothing.
+    ping: Vec<u8>,
     input: Vec<u8>,
     /// The number of bytes at the start of `input` that have been received. The rest is free space.
     received_bytes: usize,
@@ -23,10 +32,11 @@ pub(super) struct Connection {
     pub(super) last_received: Instant,
     /// The maximum size of a request body that the server accepts.
     pub(super) body_max: usize,
-    /// A flush fails if the server neither reads nor sends for this long.
-    pub(super) stall_timeout: Duration,
     pub(super) busy_poll: Duration,
 }
+
+/// The request id of pings.
+pub(super) const PING_ID: u64 = wire::REQUEST_MAX - 2;
 
 /// Once this many bytes of output are buffered, they are sent without waiting for `flush`. It is also the size of a socket read,
 /// unless a large frame is incomplete.
@@ -37,8 +47,8 @@ const MOVED_BYTES_MAX: usize = 1 << 10;
 /// Limits the memory that the header of a frame can make the client allocate.
 const READ_BYTES_MAX: usize = 4 << 20;
 
-/// How long a socket write may block before the client pauses to read input. The server stops reading requests while its replies
-/// are unread, so blocking indefinitely could deadlock.
+/// How long a socket write may block before the client reads input and checks the server's health. The server stops reading
+/// requests while its replies are unread, so blocking indefinitely could deadlock.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(1);
 
 impl Connection {
@@ -50,7 +60,7 @@ impl Connection {
         hello: Hello,
         timeout: Duration,
     ) -> io::Result<Connection> {
-        let deadline = Instant::now() + timeout;
+        let deadline = deadline_after(timeout);
         let host = server.rsplit_once(':').map_or(server, |(host, _)| host);
         let mut last_error = io::Error::new(ErrorKind::NotFound, format!("{server} does not resolve to an address"));
         for address in server.to_socket_addrs()? {
@@ -62,44 +72,63 @@ impl Connection {
         Err(last_error)
     }
 
-    fn new(socket: Socket, stall_timeout: Duration) -> io::Result<Connection> {
+    fn new(socket: Socket) -> io::Result<Connection> {
         socket.stream().set_nodelay(true)?;
         socket.stream().set_write_timeout(Some(WRITE_TIMEOUT))?;
-        let last_received = Instant::now();
+        let mut ping = Vec::new();
+        wire::put_flagged_frame(&mut ping, RequestKind::Read as u8, wire::PROGRESS, PING_ID, &Query::Totals.encode());
         Ok(Connection {
             socket,
             output: vec![],
+            sent_bytes: 0,
+            is_blocked: false,
+            ping,
             input: vec![],
             received_bytes: 0,
             parsed_bytes: 0,
             last_body_len: 0,
-            last_received,
+            last_received: Instant::now(),
             body_max: 0,
-            stall_timeout,
             busy_poll: Duration::ZERO,
         })
     }
 
     fn handshake(socket: Socket, hello: Hello, deadline: Instant) -> io::Result<Connection> {
-        let mut conn = Connection::new(socket, deadline.saturating_duration_since(Instant::now()))?;
-        wire::put_frame(&mut conn.output, RequestKind::Hello as u8, 0, &hello.encode());
-        conn.flush()?;
+        let mut conn = Connection::new(socket)?;
+        conn.buffer_frame(RequestKind::Hello, 0, &hello.encode());
+        let header = conn.await_frame(deadline, "the handshake timed out")?;
+
+        let body = conn.last_body();
+        if header.kind == ResponseKind::Error as u8
+            && let Some(error_code) =
+                body.first_chunk().and_then(|code| ErrorCode::from_code(u16::from_le_bytes(*code)))
+        {
+            return Err(io::Error::new(ErrorKind::ConnectionRefused, error_code));
+        }
+        let welcome = Welcome::decode(body)
+            .filter(|_| header.kind == ResponseKind::Welcome as u8)
+            .ok_or_else(|| invalid_data("the handshake failed: is this quorate's native port?"))?;
+        conn.body_max = welcome.body_max as usize;
+        Ok(conn)
+    }
+
+    /// Pings the server of a new connection, and waits for the response.
+    pub(super) fn confirm_quorum(&mut self, timeout: Duration) -> io::Result<()> {
+        const FAILURE: &str = "the server has no quorum";
+        self.buffer_ping();
+        let header = self.await_frame(deadline_after(timeout), FAILURE)?;
+        if header.kind == ResponseKind::Reply as u8 { Ok(()) } else { Err(io::Error::other(FAILURE)) }
+    }
+
+    /// Sends the buffered output, and waits for the next frame.
+    fn await_frame(&mut self, deadline: Instant, timeout_message: &'static str) -> io::Result<Header> {
         loop {
-            if let Some((header, body)) = conn.next_frame()? {
-                if header.kind == ResponseKind::Error as u8
-                    && let Some(error_code) =
-                        body.first_chunk().and_then(|code| ErrorCode::from_code(u16::from_le_bytes(*code)))
-                {
-                    return Err(io::Error::new(ErrorKind::ConnectionRefused, error_code));
-                }
-                let welcome = Welcome::decode(body)
-                    .filter(|_| header.kind == ResponseKind::Welcome as u8)
-                    .ok_or_else(|| invalid_data("the handshake failed: is this quorate's native port?"))?;
-                conn.body_max = welcome.body_max as usize;
-                return Ok(conn);
+            self.flush()?;
+            if let Some((header, _)) = self.next_frame()? {
+                return Ok(header);
             }
-            if !conn.receive(deadline)? {
-                return Err(io::Error::new(ErrorKind::TimedOut, "the handshake timed out"));
+            if !self.receive(deadline)? {
+                return Err(io::Error::new(ErrorKind::TimedOut, timeout_message));
             }
         }
     }
@@ -109,46 +138,57 @@ impl Connection {
     }
 
     pub(super) fn has_output(&self) -> bool {
-        !self.output.is_empty()
+        self.is_blocked || !self.output.is_empty()
     }
 
-    /// Buffers a frame. The buffer is sent when `flush` is called or when it reaches `FLUSH_BYTES`.
-    pub(super) fn write_frame(&mut self, frame: &[u8]) -> io::Result<()> {
+    /// Whether a frame waits to be parsed, or the socket has unread bytes.
+    pub(super) fn has_input(&self) -> bool {
+        let mut unparsed = &self.input[self.parsed_bytes..self.received_bytes];
+        matches!(wire::take_frame(&mut unparsed, u32::MAX), Ok(ParseResult::Frame(..)))
+            || poll(&mut [PollFd::new(self.stream(), PollFlags::IN)], Some(&Timespec::default())) != Ok(0)
+    }
+
+    /// Buffers an encoded frame until the next `flush`.
+    pub(super) fn buffer(&mut self, frame: &[u8]) {
         self.output.extend_from_slice(frame);
-        if self.output.len() >= FLUSH_BYTES { self.flush() } else { Ok(()) }
     }
 
+    pub(super) fn buffer_frame(&mut self, kind: RequestKind, request_id: u64, body: &[u8]) {
+        wire::put_frame(&mut self.output, kind as u8, request_id, body);
+    }
+
+    pub(super) fn buffer_ping(&mut self) {
+        self.output.extend_from_slice(&self.ping);
+    }
+
+    /// Like `buffer`, but flushes once the buffer reaches `FLUSH_BYTES`.
+    pub(super) fn write_frame(&mut self, frame: &[u8]) -> io::Result<()> {
+        self.buffer(frame);
+        if self.output.len() >= FLUSH_BYTES && !self.is_blocked { self.flush() } else { Ok(()) }
+    }
+
+    /// Sends as much output as the server accepts. `is_blocked` then says whether some is left.
     pub(super) fn flush(&mut self) -> io::Result<()> {
-        let mut sent_bytes = 0;
-        let mut stalled_since = None;
-        let result = loop {
-            if sent_bytes == self.output.len() && !self.socket.has_pending_output() {
-                break Ok(());
-            }
-            let write_result = match sent_bytes == self.output.len() {
-                true => self.socket.flush_tls().map(|()| 0),
-                false => self.socket.write(&self.output[sent_bytes..]),
-            };
-            match write_result {
-                Ok(0) if sent_bytes < self.output.len() => break Err(ErrorKind::WriteZero.into()),
-                Ok(count) => {
-                    sent_bytes += count;
-                    stalled_since = None;
-                }
-                Err(error) if is_retryable(&error) => {
-                    let last_progress = self.last_received.max(*stalled_since.get_or_insert_with(Instant::now));
-                    if last_progress.elapsed() > self.stall_timeout {
-                        break Err(io::Error::new(ErrorKind::TimedOut, "the server has stopped reading"));
-                    }
-                    if let Err(error) = self.receive(Instant::now() + WRITE_TIMEOUT) {
-                        break Err(error);
-                    }
-                }
-                Err(error) => break Err(error),
-            }
-        };
-        self.output.drain(..sent_bytes);
+        let result = self.send_output();
+        self.is_blocked = result.as_ref().is_err_and(is_retryable);
+        if self.is_blocked {
+            return Ok(());
+        }
+
+        self.sent_bytes = 0;
+        self.output.clear();
+        self.output.shrink_to(READ_BYTES_MAX);
         result
+    }
+
+    fn send_output(&mut self) -> io::Result<()> {
+        while self.sent_bytes < self.output.len() {
+            match self.socket.write(&self.output[self.sent_bytes..])? {
+                0 => return Err(ErrorKind::WriteZero.into()),
+                count => self.sent_bytes += count,
+            }
+        }
+        self.socket.flush_tls()
     }
 
     /// Waits for input. Returns false if no input arrives before the deadline.
@@ -235,17 +275,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flush_fails_if_the_server_stops_reading() {
+    fn a_flush_returns_if_the_server_stops_reading() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        // Close the listener eventually, so that the test fails instead of hanging if the stall timeout does not work.
+        // Close the listener eventually, so that the test fails instead of hanging if the flush blocks.
         std::thread::spawn(move || {
             std::thread::sleep(Duration::from_secs(10));
             drop(listener);
         });
         let socket = Socket::new(stream, "localhost", None).unwrap();
-        let mut conn = Connection::new(socket, Duration::from_millis(50)).unwrap();
+        let mut conn = Connection::new(socket).unwrap();
         conn.output = vec![0; 64 << 20];
-        assert_eq!(conn.flush().unwrap_err().kind(), ErrorKind::TimedOut);
+        conn.flush().unwrap();
+        assert!(conn.is_blocked && conn.has_output());
     }
 }

@@ -28,6 +28,9 @@ pub enum Error {
     /// The exactly-once session expired before the outcome of this write was known. The next write opens a new session.
     #[error("the exactly-once session has expired; the outcome of this write is unknown")]
     SessionExpired,
+    /// The lease of a lock or of a leadership was lost before the call could finish.
+    #[error(transparent)]
+    LeaseLost(#[from] Loss),
     #[error("the request has {length} bytes, and the limit is {max}; split it")]
     TooLong { length: usize, max: usize },
     #[error("the server sent an invalid response: {0}")]
@@ -35,6 +38,17 @@ pub enum Error {
     /// The background thread of an async client could not be started, or has panicked.
     #[error("the client's thread is not running: {0}; connect again")]
     Thread(String),
+}
+
+/// Why a client can no longer rely on a lease, a lock or a leadership.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Loss {
+    /// No renewal was acknowledged in time. Unless this process was paused, the lease lasts for another quarter of its TTL.
+    #[error("no server has confirmed a renewal of the lease in time")]
+    NotRenewed,
+    /// The lease has ended, or the key of the lock was deleted. Another client may already hold the lock.
+    #[error("the lease was revoked, or its key was deleted")]
+    Revoked,
 }
 
 impl Error {
@@ -60,5 +74,14 @@ impl Error {
             self,
             Error::Unknown | Error::TimedOut(_) | Error::SessionExpired | Error::Unreachable { .. } | Error::Thread(_)
         )
+    }
+
+    /// Whether the same request may succeed once the client has found a server with a quorum.
+    pub(crate) fn is_transient(&self) -> bool {
+        match self {
+            Error::Thread(_) => false,
+            Error::Door(code) => *code == ErrorCode::Unconfirmed,
+            _ => self.is_ambiguous(),
+        }
     }
 }

@@ -15,9 +15,12 @@
 //! [`AsyncClient`] return owned values.
 //!
 //! [`Client`] offers one call per operation. It is built on [`Pipe`], which pipelines requests: `start_*` sends a request and
-//! `finish` waits for its response. Both reconnect automatically to the next server in the list, and retry pending requests where
-//! that is safe. Reads are always retried, and writes only within an exactly-once session. Outside a session, a write whose
-//! connection broke fails with [`Error::Unknown`], because it may have been applied.
+//! `finish` waits for its response. Both move to another server if theirs fails, vanishes or loses its peers. They then resume
+//! their watches, and retry pending requests where that is safe. Reads are always retried, and writes only within an exactly-once
+//! session. Outside a session, such a write fails with [`Error::Unknown`], because it may have been applied.
+//!
+//! [`Client::keep_lease`], [`Client::lock`] and [`Client::election`] offer leases that renew themselves, locks with fencing
+//! tokens, and elections. The project's guide for application developers (`docs/applications.md`) explains what they guarantee.
 //!
 //! To send many requests without waiting for each response:
 //!
@@ -57,19 +60,28 @@
 mod calls;
 
 mod asynchronous;
+mod background;
 mod blocking;
 mod config;
 mod connection;
+mod election;
 mod error;
+mod lease;
+mod lock;
 mod pipe;
+mod recipes;
 pub mod responses;
 mod watch;
 mod worker;
 
 pub use asynchronous::{AsyncClient, AsyncWatch};
 pub use blocking::Client;
+pub use blocking::recipes::{Election, KeptLease, Leadership, Lock, Observer};
 pub use config::{Config, Session, Tls};
-pub use error::Error;
+pub use election::{AsyncElection, AsyncLeadership, AsyncObserver};
+pub use error::{Error, Loss};
+pub use lease::AsyncKeptLease;
+pub use lock::AsyncLock;
 pub use pipe::{Completion, Pipe, RequestId};
 pub use quorate_protocol::found::{ArchivedFound, ArchivedKv};
 pub use quorate_protocol::ops::{

@@ -1,6 +1,10 @@
 //! Pipelines requests over one connection, and reconnects when it breaks.
 
+mod failover;
+mod health;
 mod ranges;
+mod search;
+mod watching;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,31 +13,37 @@ use std::time::{Duration, Instant};
 
 use quorate_protocol::OpenSession;
 use quorate_protocol::found::Found;
-use quorate_protocol::ops::{self, HistoryQuery, Op, Query};
+use quorate_protocol::ops::{self, Op, Query};
 use quorate_protocol::reply::{Reply, Status};
-use quorate_protocol::wire::{
-    self, ErrorCode, HEADER_BYTES, Hello, KIND_OFFSET, REQUEST_MAX, RequestKind, ResponseKind,
-};
+use quorate_protocol::wire::{self, ErrorCode, HEADER_BYTES, KIND_OFFSET, REQUEST_MAX, RequestKind, ResponseKind};
 
-use super::config::Config;
-use super::connection::Connection;
+use self::health::Health;
+use self::search::Search;
+use super::config::{Config, deadline_after};
+use super::connection::{Connection, PING_ID};
 use super::error::Error;
-use super::watch::{Changes, WatchId, Watches};
+use super::watch::Watches;
 
 /// Identifies a started request until its result has been collected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[must_use]
-pub struct RequestId(u64);
+pub struct RequestId(pub(crate) u64);
 
 /// A finished request with its result.
 pub type Completion = (RequestId, Result<Vec<u8>, Error>);
 
-/// A pipelined connection that reconnects automatically.
+/// A pipelined connection that moves to another server if its own one fails, vanishes or loses its peers.
+///
+/// It has no background work, so it sends, receives and pings only while one of its methods runs.
 pub struct Pipe {
     pub(crate) config: Config,
     conn: Option<Connection>,
-    /// Selects the current server: it is `config.servers[server_index % config.servers.len()]`. Each failure increments it.
-    server_index: usize,
+    /// The position in `config.servers` of the connected server. Without a connection, the server to try first, modulo the
+    /// length.
+    pub(crate) server_index: usize,
+    /// The search for a server, while there is no connection.
+    search: Option<Search>,
+    health: Health,
     session: Option<ActiveSession>,
     /// The request id for the next write in the exactly-once session. It is not reset for a new session, so that request ids stay
     /// unique.
@@ -83,9 +93,12 @@ enum Retry {
 /// Writes in the exactly-once session have request ids below this value, and all other requests have ids above it.
 const SESSIONLESS_ID_BASE: u64 = REQUEST_MAX / 2;
 
-/// The initial delay between two passes over the server list. It doubles each time, up to `BACKOFF_MAX`.
-const BACKOFF_MIN: Duration = Duration::from_millis(5);
-const BACKOFF_MAX: Duration = Duration::from_millis(500);
+impl PendingRequest {
+    fn needs_quorum(&self) -> bool {
+        let kind = RequestKind::from_byte(self.frame[KIND_OFFSET]);
+        !matches!(kind, Some(RequestKind::ReadLocal | RequestKind::Watch | RequestKind::Ping))
+    }
+}
 
 impl Pipe {
     fn new(config: Config) -> Pipe {
@@ -93,6 +106,8 @@ impl Pipe {
             config,
             conn: None,
             server_index: 0,
+            search: None,
+            health: Health::new(),
             session: None,
             next_write_id: 1,
             last_sessionless_id: SESSIONLESS_ID_BASE,
@@ -144,7 +159,15 @@ impl Pipe {
 
     /// Starts a request that renews the lease at the leader. The reply has the same format as that of `Query::Lease`.
     pub fn start_keep_alive(&mut self, lease: u64) -> Result<RequestId, Error> {
-        self.start_sessionless(RequestKind::KeepAlive, &lease.to_le_bytes(), Retry::Yes)
+        self.await_capacity()?;
+        Ok(self.enqueue_keep_alive(lease))
+    }
+
+    /// Like `start_keep_alive`, but waits neither for a connection nor for other requests.
+    pub(crate) fn enqueue_keep_alive(&mut self, lease: u64) -> RequestId {
+        self.last_sessionless_id += 1;
+        let id = self.last_sessionless_id;
+        self.enqueue(RequestKind::KeepAlive, wire::CONFIRMED, id, &lease.to_le_bytes(), Retry::Yes)
     }
 
     /// Starts a ping, which checks that the connected server is alive without involving other servers.
@@ -154,10 +177,11 @@ impl Pipe {
 
     /// Sends the buffered requests.
     pub fn flush(&mut self) -> Result<(), Error> {
+        self.ensure_connected(self.deadline())?;
         if self.conn.as_mut().is_some_and(|conn| conn.flush().is_err()) {
             self.disconnect();
         }
-        self.ensure_connected(self.deadline())
+        self.wait_while(|pipe| pipe.conn.as_ref().is_none_or(|conn| conn.is_blocked))
     }
 
     /// Waits for a request to complete, and returns its encoded replies. `quorate_protocol::reply` describes their format, and
@@ -174,13 +198,13 @@ impl Pipe {
             if Instant::now() >= deadline {
                 return Err(self.abandon(request_id));
             }
-            self.wait_for_events(deadline)?;
+            self.wait_for_events(deadline).inspect_err(|_| _ = self.abandon(request_id))?;
         }
     }
 
     /// Returns any completed request, waiting up to `timeout` for one.
     pub fn finish_any(&mut self, timeout: Duration) -> Result<Option<Completion>, Error> {
-        let deadline = Instant::now() + timeout;
+        let deadline = deadline_after(timeout);
         while self.completed_results.is_empty() && Instant::now() < deadline {
             self.wait_for_events(deadline)?;
         }
@@ -206,65 +230,6 @@ impl Pipe {
     /// this client has renewed.
     pub fn take_expired_leases(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.expired_leases)
-    }
-
-    /// Watches a key range, starting at the revision in `query`. If that revision is 0, only future changes are reported. The
-    /// watch resumes after a reconnect.
-    pub fn watch(&mut self, query: HistoryQuery) -> Result<WatchId, Error> {
-        let request_id = self.start_sessionless(RequestKind::Watch, &query.encode(), Retry::Yes)?;
-        let RequestId(id) = request_id;
-        self.watches.open(id, query);
-        let result = self.finish(request_id);
-        if result.is_err() {
-            self.watches.remove(id);
-        }
-        result.map(|_| WatchId(id))
-    }
-
-    /// Cancels a watch. After this call it delivers no more events.
-    pub fn cancel_watch(&mut self, watch: WatchId) -> Result<(), Error> {
-        if self.watches.is_live(watch.0) {
-            // A cancellation has no reply of its own. The server confirms it by ending the watch.
-            let request_id = self.start_sessionless(RequestKind::CancelWatch, &watch.0.to_le_bytes(), Retry::No)?;
-            self.pending_requests.remove(&request_id.0);
-            let deadline = self.deadline();
-            while self.watches.is_live(watch.0) && Instant::now() < deadline {
-                let connect_count = self.connect_count;
-                self.wait_for_events(deadline)?;
-                if self.connect_count != connect_count {
-                    return self.cancel_watch(watch); // The new connection has opened the watch again.
-                }
-            }
-        }
-        self.watches.remove(watch.0);
-        Ok(())
-    }
-
-    /// Returns the next changes of a watch, or `None` if none arrive within `timeout`.
-    pub fn next_changes(&mut self, watch: WatchId, timeout: Duration) -> Result<Option<Changes>, Error> {
-        let deadline = Instant::now() + timeout;
-        loop {
-            match self.watches.take(watch.0) {
-                // The server ended the watch because this client read too slowly. All buffered changes have now been consumed, so
-                // reopen the watch.
-                Some(Err(Error::Door(ErrorCode::WatchTooSlow))) => self.reopen_watch(watch)?,
-                Some(result) => return result.map(Some),
-                None => {}
-            }
-            if Instant::now() >= deadline {
-                return Ok(None);
-            }
-            self.wait_for_events(deadline)?;
-        }
-    }
-
-    fn reopen_watch(&mut self, watch: WatchId) -> Result<(), Error> {
-        let Some(query) = self.watches.reopen(watch.0) else { return Ok(()) };
-        let request_id = self.start(RequestKind::Watch, 0, watch.0, &query.encode(), Retry::Yes)?;
-        if let Some(pending) = self.pending_requests.get_mut(&request_id.0) {
-            pending.is_abandoned = true;
-        }
-        Ok(())
     }
 
     /// Waits for pending writes, then closes the exactly-once session. The server discards the session's stored results.
@@ -312,7 +277,8 @@ impl Pipe {
     }
 
     fn is_full(&self) -> bool {
-        self.pending_requests.len() >= self.config.outstanding_max
+        let is_blocked = self.conn.as_ref().is_some_and(|conn| conn.is_blocked);
+        is_blocked || self.pending_requests.len() >= self.config.outstanding_max
     }
 
     /// Whether the session's window is full, so that the next write must wait. The window spans `window` consecutive ids,
@@ -338,7 +304,7 @@ impl Pipe {
     }
 
     fn deadline(&self) -> Instant {
-        Instant::now() + self.config.timeout
+        deadline_after(self.config.timeout)
     }
 
     fn start_sessionless(&mut self, kind: RequestKind, body: &[u8], retry: Retry) -> Result<RequestId, Error> {
@@ -347,12 +313,23 @@ impl Pipe {
     }
 
     fn start(&mut self, kind: RequestKind, flags: u16, id: u64, body: &[u8], retry: Retry) -> Result<RequestId, Error> {
-        let body_max = self.conn.as_ref().map_or(wire::BODY_MAX as usize, |conn| conn.body_max);
-        if body.len() > body_max {
-            return Err(Error::TooLong { length: body.len(), max: body_max });
-        }
+        self.check_length(body)?;
+        self.await_capacity()?;
+        Ok(self.enqueue(kind, flags, id, body, retry))
+    }
+
+    fn check_length(&self, body: &[u8]) -> Result<(), Error> {
+        let max = self.conn.as_ref().map_or(wire::BODY_MAX as usize, |conn| conn.body_max);
+        if body.len() > max { Err(Error::TooLong { length: body.len(), max }) } else { Ok(()) }
+    }
+
+    fn await_capacity(&mut self) -> Result<(), Error> {
         self.wait_while(Pipe::is_full)?;
-        self.ensure_connected(self.deadline())?;
+        self.ensure_connected(self.deadline())
+    }
+
+    /// Adds a pending request. Without a connection, it is sent on the next one.
+    fn enqueue(&mut self, kind: RequestKind, flags: u16, id: u64, body: &[u8], retry: Retry) -> RequestId {
         let mut frame = self.spare_buffers.pop().unwrap_or_default();
         frame.reserve(HEADER_BYTES + body.len());
         wire::put_flagged_frame(&mut frame, kind as u8, flags, id, body);
@@ -361,7 +338,7 @@ impl Pipe {
         if result.is_err() {
             self.disconnect();
         }
-        Ok(RequestId(id))
+        RequestId(id)
     }
 
     fn ensure_session(&mut self) -> Result<(), Error> {
@@ -385,10 +362,14 @@ impl Pipe {
         }
     }
 
-    /// Reconnects if necessary, sends the buffered requests and handles incoming frames.
+    /// Reconnects if necessary, sends the buffered requests and handles incoming frames. It may return before anything has
+    /// happened.
     pub(super) fn wait_for_events(&mut self, deadline: Instant) -> Result<(), Error> {
-        self.ensure_connected(deadline)?;
-        if self.exchange(deadline).is_err() {
+        if !self.reconnect(deadline)? {
+            return Ok(());
+        }
+        self.check_health();
+        if self.exchange(deadline.min(self.health.next_check_at)).is_err() {
             self.disconnect(); // The caller retries until its deadline, and the next call reconnects.
         }
         Ok(())
@@ -396,7 +377,11 @@ impl Pipe {
 
     fn exchange(&mut self, deadline: Instant) -> io::Result<()> {
         let Some(conn) = &mut self.conn else { return Ok(()) };
+        let was_blocked = conn.is_blocked;
         conn.flush()?;
+        // The caller may be waiting to send, and not for a response.
+        let deadline = if was_blocked || conn.is_blocked { Instant::now() } else { deadline };
+
         if self.process_frames()? > 0 {
             return Ok(());
         }
@@ -412,6 +397,16 @@ impl Pipe {
             && let Some((header, body)) = conn.next_frame()?
         {
             count += 1;
+            let is_result = header.kind == ResponseKind::Reply as u8 || header.kind == ResponseKind::Found as u8;
+            if header.request_id == PING_ID {
+                let reply = Reply::decode(&mut &body[..]).filter(|_| header.flags & wire::PROGRESS != 0);
+                let progress = reply.filter(|reply| reply.status == Status::Ok).map(|reply| reply.revision);
+                self.on_ping_response(is_result, progress);
+                continue;
+            }
+            if is_result && self.pending_requests.get(&header.request_id).is_some_and(PendingRequest::needs_quorum) {
+                self.health.on_quorum();
+            }
             if header.kind == ResponseKind::Found as u8 {
                 self.seen_revision = self.seen_revision.max(Found::peek_revision(body).unwrap_or(0));
                 if self.awaited_read.take_if(|id| *id == header.request_id).is_some() {
@@ -429,12 +424,15 @@ impl Pipe {
     fn on_frame(&mut self, header: &wire::Header, body: Vec<u8>) {
         let decode_error = || Error::from_code(body.first_chunk().map_or(u16::MAX, |code| u16::from_le_bytes(*code)));
         match ResponseKind::from_byte(header.kind) {
+            // The confirmation of a watch names the revision at which it starts, which may not exist yet.
+            Some(ResponseKind::Reply) if self.watches.on_opened(header.request_id, &body) => {
+                self.complete(header.request_id, Ok(body))
+            }
             Some(ResponseKind::Reply | ResponseKind::Pong) => {
                 let mut replies = &body[..];
                 while let Some(reply) = Reply::decode(&mut replies) {
                     self.seen_revision = self.seen_revision.max(reply.revision);
                 }
-                self.watches.on_opened(header.request_id, &body);
                 self.complete(header.request_id, self.convert_reply(header.request_id, body));
             }
             Some(ResponseKind::Found) => self.complete(header.request_id, Ok(body)),
@@ -487,79 +485,6 @@ impl Pipe {
             self.completed_results.insert(id, result);
         }
         self.recycle(pending.frame);
-    }
-
-    /// Disconnects if the server has sent nothing for a full timeout. Such a server is hung or partitioned, even if the
-    /// connection is still open.
-    pub(super) fn disconnect_if_silent(&mut self) {
-        if self.conn.as_ref().is_some_and(|conn| conn.last_received.elapsed() >= self.config.timeout) {
-            self.disconnect();
-        }
-    }
-
-    fn disconnect(&mut self) {
-        self.conn = None;
-        self.server_index += 1;
-        // Fail the requests that are not safe to resend. Their outcome is unknown.
-        let lost_ids: Vec<u64> =
-            self.pending_requests.iter().filter(|(_, pending)| pending.retry == Retry::No).map(|(n, _)| *n).collect();
-        for id in lost_ids {
-            self.complete(id, Err(Error::Unknown));
-        }
-    }
-
-    pub(super) fn ensure_connected(&mut self, deadline: Instant) -> Result<(), Error> {
-        if self.conn.is_some() {
-            return Ok(());
-        }
-        let started_at = Instant::now();
-        let mut backoff = BACKOFF_MIN;
-        let mut last_error = String::from("the list of servers is empty");
-        loop {
-            for _ in 0..self.config.servers.len() {
-                match self.try_server() {
-                    Ok(conn) => {
-                        self.conn = Some(conn);
-                        return Ok(());
-                    }
-                    Err(error) => {
-                        last_error = error.to_string();
-                        self.server_index += 1;
-                    }
-                }
-            }
-            if Instant::now() + backoff >= deadline || self.config.servers.is_empty() {
-                let waited = started_at.elapsed();
-                return Err(Error::Unreachable { servers: self.config.servers.clone(), waited, last_error });
-            }
-            std::thread::sleep(backoff);
-            backoff = (backoff * 2).min(BACKOFF_MAX);
-        }
-    }
-
-    /// Connects to the current server, resends all pending requests and resumes the watches.
-    fn try_server(&mut self) -> io::Result<Connection> {
-        let server = &self.config.servers[self.server_index % self.config.servers.len()];
-        let (session_id, ttl_ms) = self.session.as_ref().map_or((0, 0), |session| (session.id, session.ttl_ms));
-        let hello = Hello { session: session_id, ttl_ms, last_seen_revision: self.seen_revision };
-        let tls = self.config.tls.as_ref().map(|tls| &tls.0);
-        let mut conn = Connection::connect(server, tls, hello, self.config.connect_timeout)?;
-        conn.stall_timeout = self.config.timeout;
-        conn.busy_poll = self.config.busy_poll;
-        self.connect_count += 1;
-        // Resend in id order, so that a session's writes arrive in their original order.
-        for pending in self.pending_requests.values() {
-            conn.write_frame(&pending.frame)?;
-        }
-        for (id, query) in self.watches.resume() {
-            if !self.pending_requests.contains_key(&id) {
-                let mut frame = Vec::new();
-                wire::put_frame(&mut frame, RequestKind::Watch as u8, id, &query.encode());
-                conn.write_frame(&frame)?;
-            }
-        }
-        conn.flush()?;
-        Ok(conn)
     }
 }
 

@@ -1,6 +1,6 @@
 //! The client-side state of watches: the changes that have been received, and the position at which to resume after a reconnect.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_protocol::ops::{self, EventGroup, HistoryQuery, Record};
 use quorate_protocol::reply::Reply;
@@ -30,11 +30,18 @@ pub struct Change {
 }
 
 #[derive(Default)]
-pub(super) struct Watches(BTreeMap<u64, Watch>);
+pub(super) struct Watches {
+    by_id: BTreeMap<u64, Watch>,
+    /// The watches that have received changes or have ended since the last call of `take_updated`.
+    updated_ids: BTreeSet<u64>,
+}
 
 #[derive(Default)]
 struct Watch {
+    /// The watched range, and the earliest position of which changes may be missing.
     query: HistoryQuery,
+    /// Whether the connected server has confirmed the watch.
+    is_open: bool,
     /// The most recent revision for which changes have been received.
     last_revision: u64,
     /// The number of changes received for `last_revision`.
@@ -48,77 +55,101 @@ struct Watch {
 
 impl Watches {
     pub(super) fn open(&mut self, id: u64, query: HistoryQuery) {
-        self.0.insert(id, Watch { query, ..Watch::default() });
+        self.by_id.insert(id, Watch { query, ..Watch::default() });
     }
 
     pub(super) fn remove(&mut self, id: u64) {
-        self.0.remove(&id);
+        self.by_id.remove(&id);
+        self.updated_ids.remove(&id);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+
+    pub(super) fn take_updated(&mut self) -> impl Iterator<Item = WatchId> + use<> {
+        std::mem::take(&mut self.updated_ids).into_iter().map(WatchId)
     }
 
     pub(super) fn is_live(&self, id: u64) -> bool {
-        self.0.get(&id).is_some_and(|watch| watch.error.is_none())
+        self.by_id.get(&id).is_some_and(|watch| watch.error.is_none())
     }
 
     /// Returns the oldest buffered changes. If the buffer is empty, returns the error that ended the watch, if any.
     pub(super) fn take(&mut self, id: u64) -> Option<Result<Changes, Error>> {
-        let Some(watch) = self.0.get_mut(&id) else {
+        let Some(watch) = self.by_id.get_mut(&id) else {
             return Some(Err(Error::Protocol("the watch has already been cancelled")));
         };
         watch.received_changes.pop_front().map(Ok).or_else(|| watch.error.clone().map(Err))
     }
 
-    /// Handles the reply that confirms a watch. If the watch asked for revision 0, records the start revision that the server
-    /// chose, so that no changes are missed after a reconnect.
-    pub(super) fn on_opened(&mut self, id: u64, mut reply: &[u8]) {
-        if let Some(watch) = self.0.get_mut(&id)
-            && let Some(reply) = Reply::decode(&mut reply)
+    /// Handles the reply that confirms a watch, or returns false if `id` is not a watch. If the watch asked for revision 0,
+    /// records the start revision that the server chose, so that no changes are missed after a reconnect.
+    pub(super) fn on_opened(&mut self, id: u64, mut reply: &[u8]) -> bool {
+        let Some(watch) = self.by_id.get_mut(&id) else { return false };
+        watch.is_open = true;
+        if let Some(reply) = Reply::decode(&mut reply)
             && watch.query.revision == 0
         {
             watch.query.revision = reply.revision;
+        }
+        true
+    }
+
+    /// Records that the open watches have received all their changes up to `revision`. A watch without recent changes could
+    /// otherwise not resume after a compaction.
+    pub(super) fn on_progress(&mut self, revision: u64) {
+        for watch in self.by_id.values_mut() {
+            if watch.is_open && watch.error.is_none() && watch.query.revision <= revision {
+                watch.query.revision = revision + 1;
+                watch.query.sub_revision = 0;
+            }
         }
     }
 
     /// Buffers the changes in the body of an `Event` frame. Returns the most recent revision that the watch has received.
     pub(super) fn on_event(&mut self, id: u64, groups: &[u8]) -> u64 {
-        let Some(watch) = self.0.get_mut(&id) else { return 0 };
+        let Some(watch) = self.by_id.get_mut(&id) else { return 0 };
         for group in EventGroup::decode_all(groups) {
             watch.on_group(&group);
         }
+        self.updated_ids.insert(id);
         watch.last_revision
     }
 
     /// Marks a watch as ended. The watch keeps its position, so that it can be reopened.
     pub(super) fn on_ended(&mut self, id: u64, error: Error) {
-        if let Some(watch) = self.0.get_mut(&id) {
+        if let Some(watch) = self.by_id.get_mut(&id) {
             watch.error = Some(error);
+            self.updated_ids.insert(id);
         }
     }
 
     /// Returns the queries that resume all live watches on a new connection.
     pub(super) fn resume(&mut self) -> Vec<(u64, HistoryQuery)> {
-        let live_watches = self.0.iter_mut().filter(|(_, watch)| watch.error.is_none());
+        let live_watches = self.by_id.iter_mut().filter(|(_, watch)| watch.error.is_none());
         live_watches.map(|(id, watch)| (*id, watch.resume())).collect()
     }
 
     /// Clears the error of an ended watch and returns the query that resumes it.
     pub(super) fn reopen(&mut self, id: u64) -> Option<HistoryQuery> {
-        let watch = self.0.get_mut(&id)?;
+        let watch = self.by_id.get_mut(&id)?;
         watch.error = None;
         Some(watch.resume())
     }
 }
 
 impl Watch {
-    /// Returns the query that resumes the watch at the last revision received.
+    /// Returns the query that resumes the watch.
     fn resume(&mut self) -> HistoryQuery {
-        let mut query = self.query.clone();
-        if self.last_revision > 0 {
-            // Only some changes of this revision may have arrived. Request the revision again, and skip the changes already
-            // received.
-            query.revision = self.last_revision;
-            self.duplicates_to_skip = self.last_change_count;
+        self.is_open = false;
+        if self.last_revision > self.query.revision {
+            self.query.revision = self.last_revision;
+            self.query.sub_revision = 0;
         }
-        query
+        // Only some changes of the last revision may have arrived. If the query requests it again, they must be skipped.
+        self.duplicates_to_skip = self.last_change_count;
+        self.query.clone()
     }
 
     fn on_group(&mut self, group: &EventGroup<'_>) {
@@ -153,4 +184,19 @@ fn parse_changes(bytes: &[u8]) -> Vec<Change> {
         }
     }
     changes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sub_revision_applies_only_to_the_first_revision() {
+        let query = HistoryQuery { revision: 5, sub_revision: 3, ..HistoryQuery::default() };
+        let mut watch = Watch { query: query.clone(), last_revision: 5, ..Watch::default() };
+        assert_eq!(watch.resume(), query);
+
+        watch.last_revision = 6;
+        assert_eq!(watch.resume(), HistoryQuery { revision: 6, ..HistoryQuery::default() });
+    }
 }

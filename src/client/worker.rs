@@ -1,34 +1,43 @@
 //! The background thread that runs the [`Pipe`] of an async client.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use futures_channel::oneshot;
 use quorate_protocol::ops::HistoryQuery;
+use quorate_protocol::wire::REQUEST_MAX;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::calls::Request;
+use crate::config::deadline_after;
 use crate::{Changes, Config, Error, Pipe, RequestId, WatchId};
 
-/// The pause after an attempt to reconnect has failed.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How often the thread looks at its commands and deadlines while it has no connection.
+const RECONNECT_STEP: Duration = Duration::from_millis(20);
+
+/// The handle numbers the watches from here on. The pipe's own request ids never get this far.
+const FIRST_WATCH_ID: u64 = REQUEST_MAX / 4 * 3;
 
 type ReplySender<T> = oneshot::Sender<Result<T, Error>>;
 
 pub(crate) enum Command {
     Request(Request, ReplySender<Vec<u8>>),
-    Watch(HistoryQuery, ReplySender<WatchId>),
+    Watch(WatchId, HistoryQuery, ReplySender<Vec<u8>>),
     Changes(WatchId, ReplySender<Changes>),
     Cancel(WatchId),
 }
 
 /// Sends commands to the background thread. Dropping the handle ends the thread.
 pub(crate) struct Handle {
+    pub timeout: Duration,
+    /// Each command with its deadline.
     commands: mpsc::Sender<(Instant, Command)>,
+    next_watch_id: AtomicU64,
     wake_writer: UnixStream,
     /// Whether a byte has been written to `wake_writer` that the thread has not yet acted on. While this is true, further
     /// commands need no system call.
@@ -36,8 +45,14 @@ pub(crate) struct Handle {
 }
 
 impl Handle {
+    pub fn new_watch_id(&self) -> WatchId {
+        WatchId(self.next_watch_id.fetch_add(1, Ordering::Relaxed))
+    }
+
     pub fn send(&self, command: Command) {
-        if self.commands.send((Instant::now(), command)).is_ok() && !self.is_woken.swap(true, Ordering::SeqCst) {
+        if self.commands.send((deadline_after(self.timeout), command)).is_ok()
+            && !self.is_woken.swap(true, Ordering::SeqCst)
+        {
             let _ = (&self.wake_writer).write_all(&[0]); // Fails only if the thread has exited, which cancels the reply channel.
         }
     }
@@ -61,9 +76,10 @@ pub(crate) async fn spawn(config: Config) -> Result<Handle, Error> {
     let (wake_writer, wake_reader) = UnixStream::pair().map_err(thread_error)?;
     let (sender, commands) = mpsc::channel();
     let is_woken = Arc::new(AtomicBool::new(false));
-    let handle = Handle { commands: sender, wake_writer, is_woken: is_woken.clone() };
-    let (reply, connect_result) = oneshot::channel();
     let timeout = config.timeout;
+    let next_watch_id = AtomicU64::new(FIRST_WATCH_ID);
+    let handle = Handle { timeout, commands: sender, next_watch_id, wake_writer, is_woken: is_woken.clone() };
+    let (reply, connect_result) = oneshot::channel();
     let run = move || match Pipe::connect(config) {
         Err(error) => drop(reply.send(Err(error))),
         Ok(pipe) => {
@@ -96,18 +112,22 @@ struct Worker {
     /// The requests that cannot start yet because there is no connection or the pipe is full, each with its deadline.
     queued_requests: VecDeque<(Instant, Request, ReplySender<Vec<u8>>)>,
     reply_senders: BTreeMap<RequestId, ReplySender<Vec<u8>>>,
-    /// The deadlines of started requests, earliest first.
-    deadlines: VecDeque<(Instant, RequestId)>,
+    /// The deadlines of started requests.
+    deadlines: BinaryHeap<Reverse<(Instant, RequestId)>>,
     change_senders: BTreeMap<WatchId, ReplySender<Changes>>,
 }
 
 impl Worker {
     fn run(mut self) {
         while self.process_commands() {
-            let connect_result = self.pipe.ensure_connected(Instant::now());
-            self.start_queued(&connect_result);
+            let connect_error = self.pipe.reconnect(Instant::now() + RECONNECT_STEP).err();
+            self.start_queued(connect_error.as_ref());
+            if self.pipe.next_health_check().is_some() {
+                self.pipe.check_health();
+            }
             self.pipe.flush_and_process();
             self.deliver();
+            self.pipe.take_expired_leases(); // A failed renewal reports the same.
             self.wait();
         }
     }
@@ -118,31 +138,48 @@ impl Worker {
         self.is_woken.swap(false, Ordering::SeqCst);
         loop {
             match self.commands.try_recv() {
-                Ok((submitted_at, Command::Request(request, reply))) => {
-                    self.queued_requests.push_back((submitted_at + self.timeout, request, reply))
-                }
-                Ok((_, Command::Watch(query, reply))) => {
-                    if let Err(Ok(orphaned_watch)) = reply.send(self.pipe.watch(query)) {
-                        self.cancel(orphaned_watch);
-                    }
-                }
-                Ok((_, Command::Changes(watch, reply))) => drop(self.change_senders.insert(watch, reply)),
-                Ok((_, Command::Cancel(watch))) => self.cancel(watch),
+                Ok((deadline, command)) => self.on_command(deadline, command),
                 Err(error) => return error == mpsc::TryRecvError::Empty,
             }
         }
     }
 
-    fn cancel(&mut self, watch: WatchId) {
-        self.change_senders.remove(&watch);
-        // Without a connection the server has no watch to cancel.
-        if self.pipe.stream().is_some() {
-            let _ = self.pipe.cancel_watch(watch);
+    fn on_command(&mut self, deadline: Instant, command: Command) {
+        match command {
+            // A renewal passes the queue, so that the application's own load cannot cost it a lease.
+            Command::Request(Request::KeepAlive(lease), reply) => {
+                let request_id = self.pipe.enqueue_keep_alive(lease);
+                self.track(Ok(request_id), deadline, reply);
+            }
+            Command::Request(request, reply) => self.queued_requests.push_back((deadline, request, reply)),
+            Command::Watch(watch, query, reply) => {
+                let result = self.pipe.enqueue_watch(watch, query);
+                self.track(result, deadline, reply);
+            }
+            Command::Changes(watch, reply) => {
+                self.change_senders.insert(watch, reply);
+                self.deliver_changes(watch);
+            }
+            Command::Cancel(watch) => {
+                self.change_senders.remove(&watch);
+                self.reply_senders.remove(&RequestId(watch.0));
+                self.pipe.enqueue_cancellation(watch);
+            }
         }
-        self.pipe.watches.remove(watch.0);
     }
 
-    fn start_queued(&mut self, connect_result: &Result<(), Error>) {
+    /// Remembers who waits for a request, or reports that it could not start.
+    fn track(&mut self, result: Result<RequestId, Error>, deadline: Instant, reply: ReplySender<Vec<u8>>) {
+        match result {
+            Ok(request_id) => {
+                self.reply_senders.insert(request_id, reply);
+                self.deadlines.push(Reverse((deadline, request_id)));
+            }
+            Err(error) => drop(reply.send(Err(error))),
+        }
+    }
+
+    fn start_queued(&mut self, connect_error: Option<&Error>) {
         let now = Instant::now();
         while self.queued_requests.front().is_some_and(|(deadline, ..)| *deadline <= now || self.pipe.has_capacity()) {
             let (deadline, request, reply) = self.queued_requests.pop_front().expect("the queue has a front");
@@ -150,25 +187,16 @@ impl Worker {
                 request.start(&mut self.pipe)
             } else {
                 self.pipe.disconnect_if_silent();
-                Err(connect_result.clone().err().unwrap_or(Error::TimedOut(self.timeout)))
+                Err(connect_error.cloned().unwrap_or(Error::TimedOut(self.timeout)))
             };
-            match result {
-                Ok(request_id) => {
-                    self.reply_senders.insert(request_id, reply);
-                    self.deadlines.push_back((deadline, request_id));
-                }
-                Err(error) => drop(reply.send(Err(error))),
-            }
+            self.track(result, deadline, reply);
         }
     }
 
     /// Hands changes, results and timeouts to the tasks that wait for them.
     fn deliver(&mut self) {
-        for (watch, reply) in std::mem::take(&mut self.change_senders) {
-            match self.pipe.next_changes(watch, Duration::ZERO).transpose() {
-                Some(result) => drop(reply.send(result)),
-                None => drop(self.change_senders.insert(watch, reply)),
-            }
+        for watch in self.pipe.watches.take_updated() {
+            self.deliver_changes(watch);
         }
         while let Ok(Some((request_id, result))) = self.pipe.finish_any(Duration::ZERO) {
             if let Some(reply) = self.reply_senders.remove(&request_id) {
@@ -176,26 +204,37 @@ impl Worker {
             }
         }
         let now = Instant::now();
-        while let Some(&(deadline, request_id)) = self.deadlines.front()
+        while let Some(&Reverse((deadline, request_id))) = self.deadlines.peek()
             && (deadline <= now || !self.reply_senders.contains_key(&request_id))
         {
-            self.deadlines.pop_front();
+            self.deadlines.pop();
             if let Some(reply) = self.reply_senders.remove(&request_id) {
                 let _ = reply.send(Err(self.pipe.abandon(request_id)));
             }
         }
     }
 
+    fn deliver_changes(&mut self, watch: WatchId) {
+        if self.change_senders.contains_key(&watch)
+            && let Some(result) = self.pipe.take_changes(watch)
+            && let Some(reply) = self.change_senders.remove(&watch)
+        {
+            let _ = reply.send(result);
+        }
+    }
+
     /// Sleeps until the server sends something, a command arrives, or the next deadline passes.
     fn wait(&mut self) {
-        let deadline =
-            self.deadlines.front().map(|first| first.0).or(self.queued_requests.front().map(|first| first.0));
-        let timeout = match self.pipe.stream() {
-            None => Some(RETRY_DELAY),
-            Some(_) if self.pipe.has_output() || !self.queued_requests.is_empty() && self.pipe.has_capacity() => {
-                Some(Duration::ZERO)
-            }
-            Some(_) => deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())),
+        let deadlines = [
+            self.deadlines.peek().map(|Reverse((deadline, _))| *deadline),
+            self.queued_requests.front().map(|(deadline, ..)| *deadline),
+            self.pipe.next_health_check(),
+        ];
+        let deadline = deadlines.into_iter().flatten().min();
+        let can_start = !self.queued_requests.is_empty() && self.pipe.has_capacity();
+        let timeout = match self.pipe.stream().is_none() || self.pipe.has_output() || can_start {
+            true => Some(Duration::ZERO),
+            false => deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())),
         };
         let mut poll_fds = vec![PollFd::new(&self.wake_reader, PollFlags::IN)];
         poll_fds.extend(self.pipe.stream().map(|stream| PollFd::new(stream, PollFlags::IN)));

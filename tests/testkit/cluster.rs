@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use quorate_client::Config;
 use serde_json::Value;
@@ -76,9 +77,11 @@ impl Cluster {
         self.nodes().swap_remove(id as usize - 1)
     }
 
-    /// The configuration of a native client that uses all nodes.
+    /// The configuration of a native client that uses all nodes. It does not leave a node that a busy machine has stalled for a
+    /// moment.
     pub fn client_config(&self) -> Config {
         Config::new(self.nodes().iter().map(|node| node.address("native").to_string()))
+            .failover_timeout(Duration::from_secs(10))
     }
 
     pub fn leader_among(&self, ids: &[u64]) -> Option<u64> {

@@ -13,6 +13,7 @@ pub mod counters;
 pub mod delay_proxy;
 pub mod digests;
 pub mod etcd;
+pub mod freezing_proxy;
 pub mod http;
 pub mod lan;
 pub mod node;

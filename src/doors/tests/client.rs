@@ -164,8 +164,9 @@ fn without_a_session_an_interrupted_write_has_an_unknown_outcome() {
 #[test]
 fn reads_of_a_client_are_monotonic() {
     let (first_server, second_server) = (Server::start(1), Server::start(2));
-    let mut pipe =
-        Pipe::connect(Config::new([first_server.address.to_string(), second_server.address.to_string()])).unwrap();
+    let config = Config::new([first_server.address.to_string(), second_server.address.to_string()]);
+    // Pings would count as quorum reads.
+    let mut pipe = Pipe::connect(config.failover_timeout(Duration::MAX)).unwrap();
     let write_id = pipe.start_write(&[put(b"k", 1)]).unwrap();
     pipe.finish(write_id).unwrap();
     let mut get = || {
