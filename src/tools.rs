@@ -137,6 +137,14 @@ fn restore_sigpipe(command: &Command) {
     }
 }
 
+/// Runs what this process's command line asks for, and returns its exit status.
+pub fn main() -> Result<ExitCode> {
+    match keys::lock::supervisor::is_requested() {
+        true => keys::lock::supervisor::run(),
+        false => run(Cli::from_args(std::env::args_os())),
+    }
+}
+
 /// Runs a command, and returns its exit status.
 pub fn run(cli: Cli) -> Result<ExitCode> {
     restore_sigpipe(&cli.command);

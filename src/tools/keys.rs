@@ -1,7 +1,7 @@
 //! `quorate get`, `put` and related commands, which access the key-value store behind the native and etcd doors.
 
 mod lease;
-mod lock;
+pub mod lock;
 mod read;
 mod txn;
 mod write;
@@ -87,6 +87,7 @@ pub enum Command {
     /// Manage leases. Keys attached to a lease are deleted when it expires.
     Lease(Args<lease::Args>),
     /// Run a command while holding a lock, which also excludes users of `etcdctl lock`. The exit status is the command's.
+    #[command(after_help = lock::HELP)]
     Lock(Args<lock::Lock>),
 }
 

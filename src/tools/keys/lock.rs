@@ -1,17 +1,38 @@
-//! The `lock NAME -- COMMAND` command. As with etcd's clients, the creator of the oldest key under `NAME/` holds the lock.
+//! The `lock NAME -- COMMAND` command.
+//!
+//! This process holds the lock. Its child, the [supervisor], runs the command. Each of the two stops the command and all its
+//! descendants if the other one dies.
 
-use std::process::{Command, ExitCode};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+mod descendants;
+mod link;
+mod signals;
+pub mod supervisor;
+
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
-use quorate_client::{Client, Grant, HistoryQuery, Put, Range, flag};
-use rustix::process::{Pid, Signal, kill_process};
-use signal_hook::consts::{SIGINT, SIGTERM};
+use anyhow::{Context, Result, anyhow};
+use futures_channel::oneshot;
+use futures_lite::future::{self, block_on};
+use quorate_client::{AsyncClient, AsyncLock, Config, Error, Loss};
+use rustix::process::Signal;
 
-use super::{ConnectArgs, prefix_end};
-use crate::tools::signals;
+use self::descendants::Descendants;
+use self::link::{Link, Order, Report, Schedule};
+use self::signals::Signals;
+use super::{ConnectArgs, EXIT_UNKNOWN};
+
+pub const HELP: &str = "No process that the command starts outlives the lock. If the lease is not renewed in time, or if \
+    `quorate lock` is killed, all of them get SIGTERM, and SIGKILL before the lock expires. The same happens to those that remain \
+    when the command exits. If another client revokes the lock, they get SIGKILL at once.\n\n\
+    Exit status: the command's, or 128 plus the number of the signal that ended it or the wait; 4 the lock was lost and the command \
+    was stopped; 1 the lock could not be acquired; 126 the command cannot be executed; 127 it was not found.";
+
+/// How often both processes look at the lock and at each other's messages.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How long the process tries to release the lock before it exits.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(clap::Args)]
 #[group(skip)]
@@ -21,105 +42,111 @@ pub struct Lock {
     #[arg(long, default_value_t = 10, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(2..))]
     ttl: u64,
     /// The command to run. QUORATE_LOCK_REVISION in its environment is a fencing token, which increases with each holder.
+    /// QUORATE_LOCK_KEY is the holder's key, which has that create revision.
     #[arg(last = true, required = true)]
     command: Vec<String>,
 }
 
+/// Why `quorate lock` ends.
+enum Ending {
+    Exited(u8),
+    /// A signal has ended the command, or the wait for the lock.
+    Signalled(i32),
+    Lost(Loss),
+}
+
 impl Lock {
     pub fn run(&self, servers: &ConnectArgs) -> Result<ExitCode> {
-        let stop_requested = signals::register_flag(&[SIGINT, SIGTERM])?;
-        let ttl = Duration::from_secs(self.ttl);
-        let mut client = Client::connect(servers.config()?.timeout(ttl / 4))?;
-        let renewed_at = Instant::now();
-        let (lease, _) = client.grant(Grant { lease: 0, ttl_s: self.ttl })?;
-        let result = LockSession { client: &mut client, lease, ttl, renewed_at, stop_requested }.run(self);
-        // Release the lock now, so that the next holder need not wait for the lease to expire.
-        let _ = client.revoke(lease);
+        let config = servers.config()?;
+        let descendants = Descendants::adopt()?;
+        let signals = Signals::block();
+
+        let mut client = None;
+        let ending = match self.acquire(config, &mut client, &signals) {
+            Ok(Ok(lock)) => self.hold(&lock, &signals, &descendants),
+            // This is no "unknown outcome", because the command has certainly not run.
+            Ok(Err(error)) => Err(anyhow!("cannot acquire the lock {}: {error}", self.name)),
+            Err(signal) => Ok(Ending::Signalled(signal.as_raw())),
+        };
+        // The lock has been dropped. Wait for its release, so that the next holder need not wait for the lease to expire.
+        if let Some(client) = client {
+            block_on(client.await_revocations(RELEASE_TIMEOUT));
+        }
+
+        Ok(match ending? {
+            Ending::Exited(status) => status.into(),
+            Ending::Signalled(signal) => signals::exit_as(signal),
+            Ending::Lost(loss) => {
+                eprintln!("quorate: the lock {} is lost, because {loss}; the command was stopped", self.name);
+                EXIT_UNKNOWN.into()
+            }
+        })
+    }
+
+    /// Connects and waits for the lock, unless a signal arrives first.
+    fn acquire(
+        &self,
+        config: Config,
+        client: &mut Option<AsyncClient>,
+        signals: &Signals,
+    ) -> Result<Result<AsyncLock, Error>, Signal> {
+        let acquisition = async {
+            let client = client.insert(AsyncClient::connect(config).await?);
+            client.lock(self.name.as_bytes(), Duration::from_secs(self.ttl)).await
+        };
+        let (interrupter, interruption) = oneshot::channel();
+        let interruption = async { Err(interruption.await.unwrap_or(Signal::TERM)) };
+
+        std::thread::scope(|threads| {
+            let waiter = threads.spawn(|| block_on(future::or(interruption, async { Ok(acquisition.await) })));
+            while !waiter.is_finished() {
+                if let Some(received) = signals.next(POLL_INTERVAL) {
+                    let _ = interrupter.send(received.signal);
+                    return Err(received.signal);
+                }
+            }
+            waiter.join().expect("the client does not panic")
+        })
+    }
+
+    /// Runs the command. None of its processes is left when this returns.
+    fn hold(&self, lock: &AsyncLock, signals: &Signals, descendants: &Descendants) -> Result<Ending> {
+        let mut link = supervisor::start(lock).context("cannot start the supervisor of the command")?;
+        let result = self.supervise(lock, signals, &mut link);
+        descendants.kill(|pid| eprintln!("quorate: {}", cannot_kill(pid)));
         result
     }
+
+    fn supervise(&self, lock: &AsyncLock, signals: &Signals, link: &mut Link) -> Result<Ending> {
+        let mut valid_until = lock.lease().valid_until();
+        link.send(&Order::Start { command: self.command.clone(), schedule: Schedule::of(lock.lease()) });
+        loop {
+            match link.receive().context("the supervisor of the command has died, so the command was stopped")? {
+                Some(Report::Exited(status)) => return Ok(Ending::Exited(status)),
+                Some(Report::Signalled(signal)) => return Ok(Ending::Signalled(signal)),
+                Some(Report::OutOfTime) => return Ok(Ending::Lost(Loss::NotRenewed)),
+                Some(Report::Warning(text)) => eprintln!("quorate: {text}"),
+                None => {}
+            }
+
+            // After a missed renewal, the supervisor stops the command by itself. This process steps in only if that fails.
+            let last_moment = lock.lease().expires_at() - lock.lease().ttl() / 20;
+            match lock.check() {
+                Err(loss) if loss == Loss::Revoked || Instant::now() >= last_moment => return Ok(Ending::Lost(loss)),
+                Ok(()) if lock.lease().valid_until() > valid_until => {
+                    valid_until = lock.lease().valid_until();
+                    link.send(&Order::Extend(Schedule::of(lock.lease())));
+                }
+                _ => {}
+            }
+
+            if let Some(received) = signals.next(POLL_INTERVAL).filter(|received| !received.is_from_keyboard) {
+                link.send(&Order::Forward(received.signal.as_raw()));
+            }
+        }
+    }
 }
 
-/// The lease that backs a lock. The session renews the lease while it waits for the lock and while the command runs.
-struct LockSession<'a> {
-    client: &'a mut Client,
-    lease: u64,
-    ttl: Duration,
-    /// The time just before the last successful renewal was sent. The server has restarted the lease's TTL no earlier than this.
-    renewed_at: Instant,
-    stop_requested: Arc<AtomicBool>,
-}
-
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The exit status if the command cannot be started, as in a shell.
-const EXIT_NOT_STARTED: u8 = 127;
-
-impl LockSession<'_> {
-    fn run(&mut self, lock: &Lock) -> Result<ExitCode> {
-        let Some(revision) = self.acquire(&lock.name)? else { return Ok(ExitCode::FAILURE) };
-        let (program, args) = lock.command.split_first().expect("clap requires the command");
-        let spawn_result = Command::new(program).args(args).env("QUORATE_LOCK_REVISION", revision.to_string()).spawn();
-        let Ok(mut child) = spawn_result.inspect_err(|error| eprintln!("quorate: {program}: {error}")) else {
-            return Ok(EXIT_NOT_STARTED.into());
-        };
-        let mut is_signalled = false;
-        loop {
-            if let Some(status) = child.try_wait()? {
-                return Ok(status.code().map_or(ExitCode::FAILURE, |code| (code as u8).into()));
-            }
-            let is_lock_lost = !self.keep_alive();
-            if !is_signalled && (is_lock_lost || self.stop_requested.load(Ordering::Relaxed)) {
-                is_signalled = true;
-                kill_process(Pid::from_child(&child), Signal::TERM).ok();
-            }
-            if is_lock_lost {
-                child.wait()?;
-                let elapsed = self.renewed_at.elapsed();
-                bail!("no server responded for {elapsed:?}: the lock is lost, and the command was stopped");
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
-    }
-
-    /// Waits for the lock. Returns the create revision of the lock key, or `None` if a signal interrupts the wait.
-    fn acquire(&mut self, name: &str) -> Result<Option<u64>> {
-        let prefix = format!("{name}/").into_bytes();
-        let own_key = format!("{name}/{:x}", self.lease).into_bytes();
-        let (create_revision, _) = self.client.put_with(Put { key: own_key, lease: self.lease, ..Put::default() })?;
-        let end = prefix_end(&prefix);
-        let older_keys =
-            Range { key: prefix, end, max_create: create_revision - 1, flags: flag::KEYS_ONLY, ..Range::default() };
-        loop {
-            // Watch only the key that is directly ahead of this one in the queue, so that a release wakes only one waiter.
-            let waiters = self.client.range(older_keys.clone())?;
-            let Some(predecessor) = waiters.kvs.into_iter().max_by_key(|kv| kv.created) else {
-                return Ok(Some(create_revision));
-            };
-            let query =
-                HistoryQuery { key: predecessor.key, revision: waiters.revision + 1, ..HistoryQuery::default() };
-            let watch = self.client.watch(query)?;
-            loop {
-                if self.stop_requested.load(Ordering::Relaxed) {
-                    return Ok(None);
-                }
-                if !self.keep_alive() {
-                    bail!("no server responded in time: the place in the queue is lost");
-                }
-                let changes = self.client.next_changes(watch, POLL_INTERVAL)?;
-                if changes.is_some_and(|batch| batch.changes.iter().any(|change| change.deleted)) {
-                    break;
-                }
-            }
-            self.client.cancel_watch(watch)?;
-        }
-    }
-
-    /// Renews the lease once a third of its TTL has passed. Returns false after three quarters of the TTL without a renewal, so
-    /// that the command can stop before the lease expires.
-    fn keep_alive(&mut self) -> bool {
-        let now = Instant::now();
-        if now - self.renewed_at > self.ttl / 3 && self.client.keep_alive(self.lease).is_ok() {
-            self.renewed_at = now; // Use the time before the request, because the server cannot restart the TTL any earlier.
-        }
-        self.renewed_at.elapsed() < self.ttl * 3 / 4
-    }
+fn cannot_kill(pid: i32) -> String {
+    format!("process {pid} of the command belongs to another user and cannot be killed; waiting until it exits")
 }
