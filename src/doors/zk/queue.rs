@@ -3,7 +3,9 @@
 use std::collections::VecDeque;
 
 use quorate_base::Nanos;
+use quorate_realms::tree::ops::op;
 
+use super::classify::{RequestClass, class_of};
 use super::reconfig::Reconfig;
 
 /// A request whose response has not been sent yet.
@@ -41,4 +43,18 @@ impl RequestState {
     pub fn is_issued(&self) -> bool {
         matches!(self, RequestState::Issued(_) | RequestState::SetWatches(_) | RequestState::Reconfig(_))
     }
+}
+
+/// Whether the client has asked to close its session, and no read before that request is unanswered.
+///
+/// The end of a session arrives before the outcomes of the writes in its batch. Those outcomes are true however the session has
+/// ended. A read must not get a response, because it may have missed the session's ephemeral znodes after an expiry.
+pub(super) fn awaits_only_writes_and_close(queue: &VecDeque<QueuedRequest>) -> bool {
+    let Some(close_index) = queue.iter().position(|request| request.opcode == op::CLOSE_SESSION) else { return false };
+
+    queue.range(..close_index).all(|request| match request.state {
+        RequestState::Issued(_) => class_of(request.opcode) == RequestClass::Write,
+        RequestState::Ready { .. } => true,
+        _ => false,
+    })
 }

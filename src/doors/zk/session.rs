@@ -22,7 +22,7 @@ use super::conn_stats::{CompletedRequest, ConnStats};
 use super::local_sessions::{Scope, UPGRADE_TOKEN};
 use super::long_reads::LongReads;
 use super::precheck::PrecheckState;
-use super::queue::{QueuedRequest, RequestState};
+use super::queue::{QueuedRequest, RequestState, awaits_only_writes_and_close};
 use super::reconfig::Reconfig;
 use super::watch_ops::CHUNKS_IN_FLIGHT_MAX;
 use super::{Zk, keeper, scans, watch_ops, wire, words, write_header};
@@ -141,10 +141,9 @@ impl Session {
         match self.phase {
             // `on_connected` sees this flag when the handshake's reply arrives, and closes the connection.
             Phase::Opening => self.is_lost = true,
-            // Keep the connection open if the client closed the session itself, because it still needs the response, which may
-            // wait behind a long read. If earlier requests are still queued, close the connection instead. Those requests must
-            // not get a response, because the session's ephemeral znodes are already deleted.
-            Phase::Closing if self.queue.front().is_none_or(|first| first.opcode == op::CLOSE_SESSION) => {}
+            // The last response may wait behind a long read.
+            Phase::Closing if self.queue.is_empty() => {}
+            Phase::Closing if awaits_only_writes_and_close(&self.queue) => {}
             _ => cx.close(reason),
         }
     }

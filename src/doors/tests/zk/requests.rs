@@ -326,6 +326,33 @@ fn a_close_request_gets_a_reply_and_an_expiry_does_not() {
     assert_eq!(world.take_output(second_client.conn), (vec![], true));
 }
 
+#[test]
+fn requests_that_are_pipelined_with_a_close_request_get_their_replies() {
+    let create = (op::CREATE, ephemeral_record("/own"));
+    let set = (op::SET_DATA, set_record("/own"));
+    let read = (op::EXISTS, read_record("/own", false));
+    let sync = (op::SYNC, buffer("/"));
+    let ping = (op::PING, Vec::new());
+    let close = (op::CLOSE_SESSION, Vec::new());
+    let pipelines = [
+        vec![&create, &close],
+        vec![&create, &set, &ping, &close],
+        vec![&create, &read, &set, &close],
+        vec![&create, &set, &read, &close],
+        vec![&create, &sync, &set, &close],
+    ];
+
+    for requests in pipelines {
+        let (mut world, client) = world_with_client();
+        let bytes = (1..).zip(&requests).flat_map(|(xid, (opcode, record))| request_frame(xid, *opcode, record));
+        let (out, is_closing) = world.exchange_zk(client.conn, &bytes.collect::<Vec<u8>>());
+
+        let replies: Vec<(i32, i32)> = parse_frames(&out).iter().map(|frame| (frame.xid, frame.err)).collect();
+        let expected: Vec<(i32, i32)> = (1..).zip(&requests).map(|(xid, _)| (xid, code::OK)).collect();
+        assert_eq!((replies, is_closing), (expected, true), "{requests:?}");
+    }
+}
+
 /// Checks that a read that is queued before a close request never reports the session's own ephemeral znode as missing, even if
 /// the session expires meanwhile.
 #[test]
