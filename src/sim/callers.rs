@@ -9,6 +9,7 @@ pub mod first_seconds;
 mod native;
 mod native_workload;
 mod oracle;
+mod recipes;
 mod shared;
 mod zk;
 mod zk_workload;
@@ -125,6 +126,7 @@ impl ClientSlot {
     fn new(client_id: usize, rng: Rng, swarm: &SwarmConfig) -> ClientSlot {
         let conn = ClientConn { client_id, rng, ..ClientConn::default() };
         let client: Box<dyn ProtocolClient> = match client_id {
+            _ if recipes::is_contender(client_id) => recipes::new_contender(conn),
             ..FIRST_ZK_CLIENT => Box::new(NativeClient::new(conn)),
             FIRST_ZK_CLIENT..FIRST_ETCD_CLIENT => Box::new(ZkClient::new(conn)),
             FIRST_CONTENDER..OBSERVER if swarm.has_elections => Box::new(Contender::new(conn)),
@@ -201,6 +203,7 @@ impl Callers {
         let has_other_doors = swarm.has_zk_clients || swarm.has_etcd_clients || swarm.has_consul_clients;
         let native_count = match has_other_doors {
             _ if swarm.has_elections => 0,
+            _ if swarm.has_lock_recipes => 2,
             true => 2,
             false => 4,
         };
@@ -216,6 +219,7 @@ impl Callers {
             None => 0..0,
         };
         let client_ids = (0..native_count).chain(zk_ids).chain(etcd_ids).chain(consul_ids);
+        let client_ids = client_ids.chain(recipes::contender_ids().filter(|_| swarm.has_lock_recipes));
         Callers {
             slots: client_ids.map(|client_id| (client_id, ClientSlot::new(client_id, rng.fork(), swarm))).collect(),
             shared: SharedState::new(workload, swarm.is_calm),
@@ -360,6 +364,7 @@ impl World {
         let reason = callers.slots.iter().find(|(_, slot)| slot.client.is_waiting());
         let reason = reason.map(|(client_id, _)| format!("client {client_id} is waiting for a response"));
         let reason = reason.or_else(|| callers.shared.catalog_oracle.busy_reason());
+        let reason = reason.or_else(|| callers.shared.recipes.busy_reason().filter(|_| self.swarm.has_lock_recipes));
         // After `EVENT_DELAY_MAX`, an undelivered event counts as lost, and the run stops waiting for it.
         let is_in_grace_period = self.now.since(callers.changed_at) < EVENT_DELAY_MAX;
         reason.or_else(|| callers.missed_event().filter(|_| is_in_grace_period))

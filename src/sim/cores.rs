@@ -200,7 +200,7 @@ impl World {
         World::from_swarm_with_callers(seed, swarm, rng)
     }
 
-    fn small_swarm(rng: &mut Rng) -> SwarmConfig {
+    pub(super) fn small_swarm(rng: &mut Rng) -> SwarmConfig {
         let (voter_count, has_etcd_clients) = (*rng.pick(&[1, 3]), rng.chance(0.3));
         let is_small = |swarm: &SwarmConfig| swarm.voter_count == voter_count && swarm.params.segment_bytes < 1 << 20;
         SwarmConfig {

@@ -190,6 +190,8 @@ pub struct SwarmConfig {
     pub has_large_requests: bool,
     pub work_limits: Option<quorate_realms::WorkLimits>,
     pub has_consul_clients: bool,
+    /// Whether ZooKeeper and Consul clients contend for locks.
+    pub has_lock_recipes: bool,
     /// Whether the nodes serve Consul's DNS interface.
     pub has_dns: bool,
     /// Cores per machine. With three or more, a node has several threads.
@@ -376,6 +378,7 @@ impl SwarmConfig {
             turn_time_factor: 1,
             proposal_timeout: Nanos::MAX,
             has_consul_clients: false,
+            has_lock_recipes: false,
             has_dns: false,
             has_large_requests: true,
             work_limits: None,

@@ -483,8 +483,7 @@ fn build_edge(origin: Origin, channels: EdgeChannels, swarm: &SwarmConfig, zk_st
         datacenters: crate::datacenters::door_config(swarm),
         ..consul::Config::default()
     };
-    let consul = swarm
-        .has_consul_clients
+    let consul = (swarm.has_consul_clients || swarm.has_lock_recipes)
         .then(|| consul::Consul::new(origin.edge_id() - swarm.edge_count, Arc::new(consul_config())));
     let consul_dns = swarm.has_dns.then(|| consul::dns::Dns::new(Arc::default(), origin.0, || 0));
     let doors = Doors { native, zk: Some(zk), etcd: Some(etcd), consul, consul_dns, ..Doors::default() };

@@ -76,7 +76,8 @@ impl World {
     }
 
     fn convergence_timeout(&self) -> Nanos {
-        if self.swarm.has_consul_clients { RECOVERY_TIMEOUT.plus(CONSUL_EXPIRY_GRACE) } else { RECOVERY_TIMEOUT }
+        let has_consul_sessions = self.swarm.has_consul_clients || self.swarm.has_lock_recipes;
+        if has_consul_sessions { RECOVERY_TIMEOUT.plus(CONSUL_EXPIRY_GRACE) } else { RECOVERY_TIMEOUT }
     }
 
     pub(super) fn has_enough_acks(&self) -> bool {

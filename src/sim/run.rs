@@ -23,6 +23,8 @@ pub enum Scenario {
     Keeper,
     /// Two clusters, with Consul agents and with requests from one cluster to the other.
     Datacenters,
+    /// Adds ZooKeeper and Consul clients that contend for locks, and two native clients.
+    Recipes,
     /// Like `Sessions`, `Native`, `Etcd` or `Consul`, on machines with several cores and edges.
     Cores,
     /// Like `Cores`, with shorter and smaller worlds.
@@ -60,6 +62,7 @@ pub fn run(scenario: Scenario, seed: u64, prints_trace: bool) -> RunResult {
         Scenario::Native | Scenario::Etcd | Scenario::Consul => World::with_callers(seed, scenario),
         Scenario::Keeper => World::with_keeper_requests(seed),
         Scenario::Datacenters => World::with_datacenters(seed),
+        Scenario::Recipes => World::with_lock_recipes(seed),
         Scenario::Cores => World::with_cores(seed),
         Scenario::Edges => World::with_edges(seed),
         Scenario::Deletions => World::with_deletions(seed),

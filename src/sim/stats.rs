@@ -32,6 +32,11 @@ stats! {
     locks_granted,
     lock_timeouts,
     leaders_observed,
+    /// This counter and the next three are for the lock recipes of ZooKeeper and Consul.
+    zk_lock_grants,
+    consul_lock_grants,
+    lock_cancellations,
+    pipelined_closes,
     /// The number of injected faults.
     faults,
     /// The number of processes that faults have killed.
@@ -224,6 +229,12 @@ impl Stats {
                 ("repairs of the catalog by agents", self.agent_repairs),
                 ("writes in the other datacenter", self.forwarded_writes),
             ],
+            Scenario::Recipes => vec![
+                ("locks granted to ZooKeeper clients", self.zk_lock_grants),
+                ("locks granted to Consul clients", self.consul_lock_grants),
+                ("attempts that were cancelled", self.lock_cancellations),
+                ("sessions closed right after a write", self.pipelined_closes),
+            ],
             Scenario::LongCommands => vec![("range tombstones at once", self.tombstones)],
             Scenario::Elections => vec![
                 ("locks granted", self.locks_granted),
@@ -326,6 +337,7 @@ impl fmt::Display for Stats {
             _ if self.keeper_replies > 0 => Scenario::Keeper,
             _ if self.leaders_observed > 0 => Scenario::Elections,
             _ if self.agent_repairs > 0 => Scenario::Datacenters,
+            _ if self.zk_lock_grants > 0 => Scenario::Recipes,
             (0, 0) => Scenario::Plain,
             (0, _) if self.etcd_replies > 0 => Scenario::Etcd,
             (0, _) if self.consul_replies > 0 => Scenario::Consul,

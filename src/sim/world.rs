@@ -510,6 +510,7 @@ impl World {
         self.schedule_probes(node);
         self.update_model(node);
         self.check_catalog(node);
+        self.check_recipes(node);
         self.check_command_work(node);
         match self.check_invariants(node) {
             Ok(()) => self.check_halt(node),

@@ -8,7 +8,7 @@ pub mod host;
 pub mod oracle;
 pub mod remote;
 pub mod watcher;
-mod wire;
+pub mod wire;
 
 use std::collections::BTreeMap;
 

@@ -10,6 +10,7 @@ use super::consul::history::ConsulHistory;
 use super::consul::oracle::CatalogOracle;
 use super::native_workload::Workload;
 use super::oracle::ModelOracle;
+use super::recipes::oracle::RecipeOracle;
 use crate::stats::Stats;
 
 #[derive(Default)]
@@ -19,6 +20,7 @@ pub struct SharedState {
     /// The responses that Consul clients have received.
     pub consul: ConsulHistory,
     pub catalog_oracle: CatalogOracle,
+    pub recipes: RecipeOracle,
     /// The highest revision that any client has seen.
     pub acked_revision: u64,
     /// The highest zxid that any client has seen.

@@ -43,6 +43,9 @@ pub struct Args {
     /// Run worlds with Consul agents and two datacenters.
     #[arg(long, group = "scenario")]
     pub datacenters: bool,
+    /// Run worlds with the lock recipes of ZooKeeper and Consul.
+    #[arg(long, group = "scenario")]
+    pub recipes: bool,
     /// Run worlds with the clients of any door, on machines with several cores and edges.
     #[arg(long, group = "scenario")]
     pub cores: bool,
@@ -119,6 +122,7 @@ impl Args {
             (self.consul, Scenario::Consul),
             (self.keeper, Scenario::Keeper),
             (self.datacenters, Scenario::Datacenters),
+            (self.recipes, Scenario::Recipes),
             (self.cores, Scenario::Cores),
             (self.edges, Scenario::Edges),
             (self.deletions, Scenario::Deletions),
@@ -184,6 +188,7 @@ fn report_failure(scenario: Scenario, seed: u64, result: &Result<RunResult>) -> 
             Scenario::Consul => " --consul",
             Scenario::Keeper => " --keeper",
             Scenario::Datacenters => " --datacenters",
+            Scenario::Recipes => " --recipes",
             Scenario::Cores => " --cores",
             Scenario::Edges => " --edges",
             Scenario::Deletions => " --deletions",

@@ -85,6 +85,11 @@ fn agents_and_datacenters() {
 }
 
 #[test]
+fn lock_recipes() {
+    check(Scenario::Recipes, 3);
+}
+
+#[test]
 fn damage_below_the_base_does_not_stop_acknowledgements() {
     assert_eq!(run(Scenario::Consensus, 72_006_313, false).failure, None);
 }
