@@ -87,9 +87,9 @@ class Closed(Exception):
 class Conn:
     """One connection. `events` collects its watch events."""
 
-    def __init__(self, address, timeout_ms=30000, session=0, password=bytes(16), last_zxid=0):
+    def __init__(self, address, timeout_ms=30000, session=0, password=bytes(16), last_zxid=0, socket_timeout=30):
         host, port = address.rsplit(":", 1)
-        self.sock = socket.create_connection((host, int(port)), timeout=30)
+        self.sock = socket.create_connection((host, int(port)), timeout=socket_timeout)
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.input = b""
         self.events = []
