@@ -15,6 +15,7 @@ import time
 import urllib.parse
 
 UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
+TXN_OPS_MAX = 64
 INDEXES = {"CreateIndex", "ModifyIndex"}
 HEADERS = [
     "Content-Type", "X-Consul-Index", "X-Consul-Knownleader", "X-Consul-Lastcontact", "X-Consul-Default-Acl-Policy",
@@ -84,6 +85,20 @@ class Differ:
         self.modified, self.counts, self.failures, self.woken = {}, {}, [], [0, 0]
         # The servers have different node names.
         self.own = [json.loads(side.ask("GET", "/v1/agent/self")[2])["Config"] for side in self.sides]
+
+    def age(self, count):
+        """Writes and deletes keys below the prefixes that the run uses: half one by one, and half as a tree."""
+        single = [f"a/{number}-old" for number in range(count // 2)]
+        tree = [f"b/old/{number}" for number in range(count - len(single))]
+        ops = [{"KV": {"Verb": "set", "Key": key}} for key in single + tree]
+        ops += [{"KV": {"Verb": "delete", "Key": key}} for key in single]
+        ops += [{"KV": {"Verb": "delete-tree", "Key": "b/old/"}}]
+
+        for side in self.sides:
+            for first in range(0, len(ops), TXN_OPS_MAX):
+                status, _, body = side.ask("PUT", "/v1/txn", json.dumps(ops[first:first + TXN_OPS_MAX]))
+                if status != 200:
+                    sys.exit(f"{side.address} rejects a transaction that ages its state: {status} {shown(body)}")
 
     # Generating requests.
 
@@ -353,10 +368,13 @@ def main():
     args = argparse.ArgumentParser()
     args.add_argument("--ops", type=int, default=100_000)
     args.add_argument("--seed", type=int, default=1)
+    args.add_argument("--aged", type=int, default=0, help="first write and delete so many keys")
     args.add_argument("theirs")
     args.add_argument("ours")
     args = args.parse_args()
     differ = Differ(args.theirs, args.ours, args.seed)
+    if args.aged:
+        differ.age(args.aged)
     for nth in range(args.ops):
         differ.step()
         if nth % 200 == 199:

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Sends the same seeded random operations to two servers and compares every reply, Stat and event.
 
-usage: differ.py LEFT RIGHT [--ops N] [--seed N] [--differences N]
+usage: differ.py LEFT RIGHT [--ops N] [--seed N] [--aged N] [--differences N]
 
 LEFT and RIGHT are the HOST:PORT of two servers without other clients; one of them is usually a real
 ZooKeeper with extendedTypesEnabled=true. Generated values are normalized: zxids are compared as
@@ -18,8 +18,10 @@ from jute import Body, Closed, Conn, acl, buf, i32, i64, vector
 
 OPEN = [(31, "world", "anyone")]
 SESSIONS = 3
+NODES_PER_MULTI = 500
 NO_AUTH = -102
 WRITES = (jute.CREATE, jute.CREATE2, jute.CREATE_CONTAINER, jute.CREATE_TTL, jute.DELETE, jute.SET_DATA, jute.SET_ACL, jute.RECONFIG)
+ANSWERED_BY_EDGE = (jute.ADD_WATCH, jute.CHECK_WATCHES, jute.REMOVE_WATCHES, jute.WHO_AM_I)
 
 # Intended differences, each with its reason. `allowed` below applies them.
 KNOWN = """
@@ -28,6 +30,7 @@ KNOWN = """
 - containers are reaped every minute, but not at the same time: a run should take less
 - a request that does not parse (-5): the reference gives some of them a zxid, ours none
 - a write that changes nothing takes no zxid here if its permission was checked before the log (docs/security.md)
+- a reply that an edge gives by itself may lack the zxids of the failed writes of other edges, which changed nothing
 - createSession (-10) as a request: the reference answers with a second handshake, ours with Unimplemented
 - a record whose inner length cannot be: ours hangs up, the reference answers -5 (not generated here)
 - setWatches tells of nodes that the client may not read in the reference, as no other event does, and not here: the
@@ -297,6 +300,15 @@ class Differ:
         if stats[0] != stats[1]:
             print(f"differ: note: the servers' roots have seen different children ({stats}); use fresh ones")
 
+    def age(self, count):
+        """Creates and deletes znodes whose names lie between those that the run uses."""
+        for batch, first in enumerate(range(0, count, NODES_PER_MULTI)):
+            numbers = range(first, min(first + NODES_PER_MULTI, count))
+            paths = [f"{self.script.root}/{'abc'[number % 3]}{number}" for number in numbers]
+            for side in self.sides:
+                side.bases = [(0, create_and_delete(side.address, paths, is_ephemeral=batch % 2))]
+            self.settle("ageing")  # Its pings keep the sessions alive.
+
     def same(self, what, pair):
         if pair[0] != pair[1]:
             print(f"differ: DIFFERENCE at {what}\n  {self.sides[0].address}: {pair[0]}\n  {self.sides[1].address}: {pair[1]}")
@@ -352,6 +364,8 @@ class Differ:
             if left_at != right_at:
                 self.sides[1].slip(zxids[1] - 1, right_at - left_at)
             return [left[1:], right[1:]]
+        if code in ANSWERED_BY_EDGE and right[0] < left[0]:
+            return [left[1:], right[1:]]
         return heard
 
     def come_back(self, label, at):
@@ -377,6 +391,25 @@ class Differ:
                 side.conns[at].events.clear()
 
 
+def create_and_delete(address, paths, is_ephemeral):
+    """Creates znodes in a new session, and deletes them by a request or with the session. Returns the last zxid."""
+    conn = Conn(address)
+
+    def multi(code, records):
+        parts = b"".join(i32(code) + b"\0" + i32(-1) + record for record in records)
+        _, err, body = conn.call(jute.MULTI, parts + i32(-1) + b"\1" + i32(-1))
+        if err or body.i32() != code:
+            sys.exit(f"differ: {address} rejects a multi that ages its state")
+
+    multi(jute.CREATE, [buf(path) + buf(b"") + acl(OPEN) + i32(is_ephemeral) for path in paths])
+    if not is_ephemeral:
+        multi(jute.DELETE, [buf(path) + i32(-1) for path in paths])
+
+    zxid, _, _ = conn.call(jute.CLOSE)
+    conn.close()
+    return zxid
+
+
 def is_closed(conn):
     try:
         conn.frame()
@@ -391,15 +424,17 @@ def main():
     parser.add_argument("right")
     parser.add_argument("--ops", type=int, default=20000)
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--aged", type=int, default=0, help="first create and delete so many znodes")
     parser.add_argument("--differences", type=int, default=1, help="go on until so many were found")
     args = parser.parse_args()
     differ = Differ(args.left, args.right, args.seed, args.differences)
     differ.setup()
+    differ.age(args.aged)
     try:
         for n in range(args.ops):
             differ.step(n)
     except SystemExit:
-        print(f"differ: again: differ.py {args.left} {args.right} --seed {args.seed} --ops {n + 1} (on fresh servers)")
+        print(f"differ: again: differ.py {args.left} {args.right} --seed {args.seed} --ops {n + 1} --aged {args.aged} (on fresh servers)")
         raise
     print(f"differ: {differ.calls} operations and {differ.events} events alike, seed {args.seed}")
 

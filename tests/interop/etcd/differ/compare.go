@@ -13,6 +13,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/v3election/v3electionpb"
 )
 
 type differ struct {
@@ -20,6 +21,8 @@ type differ struct {
 	script *script
 
 	seed int64
+	ops  int
+	aged int
 	skip string
 	most int
 	bend int
@@ -39,11 +42,18 @@ type differ struct {
 // next draws an operation, sends it to both and compares the answers.
 func (d *differ) next() {
 	kind := kinds[d.script.kind()]
+	// An aged state keeps its deleted keys for the first half of the run.
+	for kind.name == "compact" && d.aged > 0 && d.step < d.ops/2 {
+		kind = kinds[d.script.kind()]
+	}
 	if d.sinceEvents++; d.watching && (kind.quiet || d.sinceEvents >= batch) {
 		d.settleEvents()
 		d.sinceEvents = 0
 	}
-	op := kind.draw(d.script)
+	d.run(kind.draw(d.script))
+}
+
+func (d *differ) run(op operation) {
 	pair := d.both(op.call)
 	if d.step == d.show {
 		fmt.Printf("differ: operation %d: %s %s\n  %s\n  %s\n", d.step, op.kind, text(op.request), pair[0], pair[1])
@@ -159,6 +169,10 @@ func settle(request, message proto.Message) {
 	case *pb.TxnResponse:
 		if r, ok := request.(*pb.TxnRequest); ok {
 			settleTxn(r, m)
+		}
+	case *v3electionpb.CampaignResponse:
+		if m.Header.GetRevision() > m.Leader.GetRev() {
+			m.Header.Revision = m.Leader.GetRev() // `known` says why.
 		}
 	}
 }

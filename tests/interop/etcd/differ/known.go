@@ -8,6 +8,7 @@ Left open by the protocol:
 - the order of a lease's keys, and of leases: the reference lists them by their expiry, quorate by their ids
 - how a stream of a range is cut into messages, and how a watch's past events are
 - which watch of a stream is told first of a revision
+- the revision in the header of Campaign: the reference gives that of the candidate's key, quorate that of its victory
 - how many events a watch still gets that is cancelled while they are under way
 
 Accidents of the reference:

@@ -160,6 +160,10 @@ func (s *script) txn() operation {
 	if deletesToTheEnd(r) {
 		mindValues(r)
 	}
+	return txnOperation(r)
+}
+
+func txnOperation(r *pb.TxnRequest) operation {
 	return operation{kind: "txn", request: r, call: func(ctx context.Context, s *side) (proto.Message, error) {
 		return s.kv.Txn(ctx, r)
 	}}

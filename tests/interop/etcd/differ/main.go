@@ -23,6 +23,7 @@ real etcd. Exits with 1 at the first difference, having said how to see it again
 flags:
   --ops N            how many operations (default 20000)
   --seed N           where the random numbers begin (default 1)
+  --aged N           first write and delete N keys; halfway through, delete more under a watch, and compact
   --skip NAME,...    leave out kinds of operations: ` + kindNames + `
   --differences N    go on until so many were found (default 1); what follows a first one may be its consequence
   --bend N           alter one field of the Nth answer of RIGHT, to see that a difference is found
@@ -35,6 +36,7 @@ func main() {
 	flags.Usage = func() { fmt.Fprint(os.Stderr, usage) }
 	ops := flags.Int("ops", 20000, "")
 	seed := flags.Int64("seed", 1, "")
+	aged := flags.Int("aged", 0, "")
 	skip := flags.String("skip", "", "")
 	most := flags.Int("differences", 1, "")
 	bend := flags.Int("bend", 0, "")
@@ -50,7 +52,7 @@ func main() {
 		fmt.Fprintln(os.Stderr, "differ:", err)
 		os.Exit(2)
 	}
-	d := &differ{script: newScript(*seed, weights), seed: *seed, skip: *skip, most: *most, bend: *bend, show: *show, outcomes: map[string]int{}, watching: !strings.Contains(*skip, "watch")}
+	d := &differ{script: newScript(*seed, weights), seed: *seed, ops: *ops, aged: *aged, skip: *skip, most: *most, bend: *bend, show: *show, outcomes: map[string]int{}, watching: !strings.Contains(*skip, "watch")}
 	for i, address := range addresses {
 		if d.sides[i], err = dial(address); err != nil {
 			fmt.Fprintln(os.Stderr, "differ:", err)
@@ -62,7 +64,13 @@ func main() {
 		os.Exit(2)
 	}
 	began := time.Now()
+	if d.aged > 0 {
+		d.age(d.aged)
+	}
 	for d.step = 0; d.step < *ops; d.step++ {
+		if d.aged > 0 && d.step == d.ops/2 {
+			d.purge(d.aged * 3 / 10)
+		}
 		d.next()
 	}
 	if d.watching {
@@ -126,7 +134,11 @@ func (d *differ) report(what string, request string, where string, answers [2]st
 	fmt.Printf("differ: DIFFERENCE, seed %d, operation %d: %s\n  request: %s\n  first differing field: %s\n  %s: %s\n  %s: %s\n",
 		d.seed, d.step, what, request, where, d.sides[0].address, answers[0], d.sides[1].address, answers[1])
 	if d.found >= d.most {
-		again := fmt.Sprintf("differ %s %s --seed %d --ops %d", d.sides[0].address, d.sides[1].address, d.seed, d.step+1)
+		length := fmt.Sprintf("--ops %d", d.step+1)
+		if d.aged > 0 {
+			length = fmt.Sprintf("--ops %d --aged %d", d.ops, d.aged)
+		}
+		again := fmt.Sprintf("differ %s %s --seed %d %s", d.sides[0].address, d.sides[1].address, d.seed, length)
 		if d.skip != "" {
 			again += " --skip " + d.skip
 		}

@@ -39,9 +39,12 @@ var kinds = []struct {
 	{"watch", 30, false, (*script).cancelBusy},
 	{"watch", 40, true, (*script).cancelQuiet},
 	{"watch", 10, true, (*script).progress},
+	{"lock", 40, false, (*script).lock},
+	{"election", 40, false, (*script).campaign},
+	{"election", 40, false, (*script).leader},
 }
 
-const kindNames = "put, range, rangestream, delete, txn, compact, hash, lease, watch"
+const kindNames = "put, range, rangestream, delete, txn, compact, hash, lease, watch, lock, election"
 
 // without returns the weight of each kind, with 0 for the named ones.
 func without(names string) ([]int, error) {

@@ -12,6 +12,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/v3election/v3electionpb"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 )
 
 // How long an answer may take before the server counts as hanging.
@@ -24,6 +26,8 @@ type side struct {
 	lease       pb.LeaseClient
 	watch       pb.WatchClient
 	maintenance pb.MaintenanceClient
+	lock        v3lockpb.LockClient
+	election    v3electionpb.ElectionClient
 
 	leases  []int64 // the ids that this server chose
 	streams [streams]*stream
@@ -44,6 +48,8 @@ func dial(address string) (*side, error) {
 		lease:       pb.NewLeaseClient(conn),
 		watch:       pb.NewWatchClient(conn),
 		maintenance: pb.NewMaintenanceClient(conn),
+		lock:        v3lockpb.NewLockClient(conn),
+		election:    v3electionpb.NewElectionClient(conn),
 	}, nil
 }
 
