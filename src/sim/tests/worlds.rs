@@ -86,7 +86,7 @@ fn agents_and_datacenters() {
 
 #[test]
 fn lock_recipes() {
-    check(Scenario::Recipes, 3);
+    check(Scenario::Recipes, 2);
 }
 
 #[test]
