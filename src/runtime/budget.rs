@@ -5,6 +5,7 @@
 //! memory is freed.
 
 mod heap;
+mod padded;
 
 use std::path::Path;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_client::Client;
 use quorate_realms::kv::ops::{Delete, Range};
 use testkit::etcd::{EtcdClient, RANGE, encode_pair};
-use testkit::{Cluster, Node, Server, poll_until, quorate, temp_dir, wait_until};
+use testkit::{Cluster, Node, Server, poll_until, put_op, quorate, temp_dir, wait_until};
 
 use crate::checkpoints::{checkpoint_counter, make_checkpoint};
 
@@ -194,4 +194,29 @@ fn consul_keys_are_evicted() {
         server.kill();
         server.start();
     }
+}
+
+/// Each batch takes a large aligned block for a while, and leaves a few small records that stay. These records used to keep glibc
+/// from reusing the blocks.
+#[test]
+fn the_heap_does_not_grow_with_the_number_of_batches() {
+    let dir = temp_dir();
+    let mut server = Server::new(&dir.join("node"));
+    server.set("memory", "2G").start();
+    let mut client = server.client();
+
+    for batch in 0..2_000u32 {
+        let mut ops = vec![put_op(batch.to_be_bytes(), value(batch, 1024))];
+        ops.push(put_op("large", value(batch, 200_000)));
+        client.batch(&ops).unwrap();
+        if batch % 20 == 19 {
+            let revision = client.put(b"other", b"").unwrap();
+            client.compact(revision).unwrap();
+        }
+    }
+
+    let allocated_mib = checkpoint_counter(&server, "memory_used_bytes") >> 20;
+    let resident_mib = server.memory_kib("RssAnon") >> 10;
+    println!("{resident_mib} MiB are resident, and {allocated_mib} are allocated");
+    assert!(resident_mib <= allocated_mib + 56);
 }

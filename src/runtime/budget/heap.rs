@@ -8,6 +8,8 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use super::padded::{self, is_padded};
+
 /// An event loop adds its thread-local count of allocated bytes to `ALLOCATED` once that count has changed by this much.
 const FLUSH_BYTES: i64 = 32 << 10;
 /// The minimum size of a *large* allocation. Typical large allocations are log batches and checkpoint extents.
@@ -115,9 +117,12 @@ pub struct CountingAllocator;
 
 // SAFETY: every block comes from `System`, which is glibc's allocator and frees a block without knowing its layout. A cached
 // block has been freed by its owner. The cache returns it once, and only for a layout whose size and alignment it satisfies.
-// These methods neither allocate recursively nor panic.
+// A padded block lies within such a block. These methods do not panic, and recurse only for the allocation around a padded block.
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, mut layout: Layout) -> *mut u8 {
+        if is_padded(layout) {
+            return padded::alloc(self, layout);
+        }
         if is_cacheable(layout.size()) {
             if let Some(address) = block_cache().take(layout) {
                 return std::ptr::with_exposed_provenance_mut(address);
@@ -135,8 +140,15 @@ unsafe impl GlobalAlloc for CountingAllocator {
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: as in `alloc`.
+        // SAFETY: as in `alloc`. The block has `layout.size()` bytes.
         unsafe {
+            if is_padded(layout) {
+                let ptr = padded::alloc(self, layout);
+                if !ptr.is_null() {
+                    ptr.write_bytes(0, layout.size());
+                }
+                return ptr;
+            }
             let ptr = System.alloc_zeroed(layout);
             record_allocation(1, ptr, layout.size());
             ptr
@@ -146,6 +158,9 @@ unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn dealloc(&self, ptr: *mut u8, layout: Layout) {
         // SAFETY: the caller owns `ptr`, and the cache owns each of its blocks until it evicts that block.
         unsafe {
+            if is_padded(layout) {
+                return padded::dealloc(self, ptr, layout);
+            }
             let free = |ptr: *mut u8| {
                 record_allocation(-1, ptr, layout.size());
                 libc::free(ptr.cast());
@@ -163,8 +178,9 @@ unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn realloc(&self, ptr: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         // SAFETY: the caller owns `ptr`, and guarantees that the new size is valid for its alignment.
         unsafe {
-            if is_cacheable(size) {
-                let new_ptr = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
+            let new_layout = Layout::from_size_align_unchecked(size, layout.align());
+            if is_cacheable(size) || is_padded(layout) || is_padded(new_layout) {
+                let new_ptr = self.alloc(new_layout);
                 if !new_ptr.is_null() {
                     new_ptr.copy_from_nonoverlapping(ptr, size.min(layout.size()));
                     self.dealloc(ptr, layout);
