@@ -114,6 +114,8 @@ pub struct HardState {
     /// The newest membership that is known to be committed. `config_index` is the index of the batch that holds it.
     pub config: Membership,
     pub config_index: Index,
+    /// The membership at `base` with the index of its batch, if `config` has replaced it since. It is `None` if it is unknown.
+    pub base_config: Option<(Index, Membership)>,
     /// Identifies this data directory.
     pub incarnation: Incarnation,
     pub boot: BootCount,

@@ -42,7 +42,10 @@ const FIXED_BYTES: usize = BUILD_OFFSET + 32;
 /// 160 config_index u64 | 168 boot u64 | 176 recycled_index u64 | 184 watermark u64
 /// 192 files u32 | 196 eras u32 | 200 incarnation u64 | 208 vote's incarnation u64 | 216 zero
 /// 224 eras: (era u64, era_start u64) x 8 | 352 build, 24 bytes | 376 zero | 384 configuration
+///     after the length in use, for the base's configuration: its size u16, or zero | its index u64 | the configuration
 /// ```
+///
+/// Releases before 0.4.1 skip the base's configuration, and do not write it back.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Superblock {
     pub cluster: ClusterId,
@@ -133,6 +136,7 @@ impl Superblock {
         }
         out[BUILD_OFFSET..BUILD_OFFSET + Build::LENGTH].copy_from_slice(self.build.bytes());
         out[FIXED_BYTES..length].copy_from_slice(&config);
+        encode_base_config(hard_state, &mut out[length..]);
         let crc = checksum::crc32c(&out[8..]);
         out[4..8].copy_from_slice(&crc.to_le_bytes());
         block.freeze()
@@ -192,6 +196,7 @@ impl Superblock {
                 },
                 config,
                 config_index: Index(u64_at(160)),
+                base_config: decode_base_config(&bytes[length..]),
                 incarnation: Incarnation(u64_at(200)),
                 boot: BootCount(u64_at(168)),
                 rejects_old_releases: u16_at(8) == VERSION,
@@ -200,11 +205,22 @@ impl Superblock {
     }
 
     /// Returns the hash that the next generation stores as `parent_hash`. It is the same for both copies. It excludes the
-    /// members' keys, so that it equals the hash computed by releases whose format had no keys.
+    /// members' keys and the base's configuration, so that it equals the hash computed by releases whose format lacked them.
     pub fn hash(&self) -> u128 {
-        let hard_state = HardState { config: self.hard_state.config.without_keys(), ..self.hard_state.clone() };
-        let block = Superblock { hard_state, ..self.clone() }.encode(0);
-        checksum::hash128(&block[12..])
+        let mut superblock = self.without_base_config();
+        superblock.hard_state.config = self.hard_state.config.without_keys();
+        checksum::hash128(&superblock.encode(0)[12..])
+    }
+
+    fn without_base_config(&self) -> Superblock {
+        let mut superblock = self.clone();
+        superblock.hard_state.base_config = None;
+        superblock
+    }
+
+    /// Whether both are copies of one generation. A copy that an older release has repaired lacks the base's configuration.
+    fn is_copy_of(&self, other: &Superblock) -> bool {
+        self.without_base_config() == other.without_base_config()
     }
 
     /// Returns the next generation with the same contents, for the caller to modify and write.
@@ -262,6 +278,26 @@ impl Superblock {
     }
 }
 
+/// Writes the base's configuration to `out`, the unused rest of a copy, if it fits there.
+fn encode_base_config(hard_state: &HardState, out: &mut [u8]) {
+    let Some((index, config)) = &hard_state.base_config else { return };
+    let mut config_bytes = Vec::new();
+    config.encode(&mut config_bytes);
+
+    let size = config_bytes.len() as u16;
+    let bytes = [&size.to_le_bytes()[..], &index.0.to_le_bytes(), &config_bytes].concat();
+    if let Some(out) = out.get_mut(..bytes.len()) {
+        out.copy_from_slice(&bytes);
+    }
+}
+
+fn decode_base_config(bytes: &[u8]) -> Option<(Index, Membership)> {
+    let (size, rest) = bytes.split_first_chunk()?;
+    let (index, rest) = rest.split_first_chunk()?;
+    let mut config_bytes = rest.get(..usize::from(u16::from_le_bytes(*size)))?;
+    Some((Index(u64::from_le_bytes(*index)), Membership::decode(&mut config_bytes)?))
+}
+
 /// The result of reading each of the four copies.
 pub type Copies = [Result<Superblock, CopyError>; COPIES];
 
@@ -299,8 +335,8 @@ pub fn choose_newest(copies: &Copies) -> Result<Superblock, OpenError> {
     let damage_error = |reason| OpenError::SuperblockDamaged { offset: first_bad_offset(copies), reason };
     let rank = |copy: &&Superblock| (copy.generation, copy.hard_state.boot);
     let newest = intact_copies().max_by_key(rank).ok_or(damage_error("no copy is intact"))?;
-    let newest_count = intact_copies().filter(|copy| *copy == newest).count();
-    if intact_copies().any(|copy| rank(&copy) == rank(&newest) && copy != newest) {
+    let newest_count = intact_copies().filter(|copy| copy.is_copy_of(newest)).count();
+    if intact_copies().any(|copy| rank(&copy) == rank(&newest) && !copy.is_copy_of(newest)) {
         return Err(damage_error("two copies of one generation differ"));
     }
     let parent = intact_copies().filter(|copy| copy.generation + 1 == newest.generation).max_by_key(rank);
@@ -464,8 +500,24 @@ mod tests {
         let step = |id| Step::UpdateAddress { id: NodeId(id), address: address.clone() };
         config.plan = Plan::new(Index(9), (1..=STEPS_MAX as u8).map(step).collect());
         let mut superblock = read_newest(&mut formatted_disk());
-        superblock.hard_state.config = config;
-        assert_eq!(Superblock::decode(&superblock.encode(0), 0), Ok(superblock));
+        superblock.hard_state.config = config.clone();
+        superblock.hard_state.base_config = Some((Index(1), config));
+        assert_eq!(Superblock::decode(&superblock.encode(0), 0), Ok(superblock.without_base_config()));
+    }
+
+    #[test]
+    fn an_older_release_can_continue_a_generation_with_the_configuration_of_the_base() {
+        let mut disk = formatted_disk();
+        let mut superblock = read_newest(&mut disk).successor();
+        superblock.hard_state.base_config = Some((Index(7), Membership::with_voters(2)));
+        superblock.write(&mut disk).unwrap();
+        assert_eq!(read_newest(&mut disk), superblock);
+
+        let old_view = superblock.without_base_config();
+        let copy = old_view.target_copies()[0];
+        disk.write(File::Superblock, Superblock::offset(copy), &old_view.encode(copy)).unwrap();
+        assert!(read_newest(&mut disk).is_copy_of(&superblock));
+        assert_eq!(old_view.hash(), superblock.hash());
     }
 
     /// One crash tears the newest copy, and another one tears a write of the recovery. Then any copy is damaged.

@@ -146,6 +146,9 @@ impl Replica {
                 log.record_config(batch);
             }
         }
+        if let Some(base_config) = hard_state.base_config {
+            log.restore_earlier_configs(base_config, &recovered.configs);
+        }
         let disk = DiskState::recover(hard_state.base.index, log.last_index(), log.first_missing());
         let promise =
             Promise::recover(hard_state.promised, hard_state.vote, log.epoch(log.last_index()).unwrap_or_default());

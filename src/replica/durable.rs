@@ -66,6 +66,8 @@ impl Replica {
         let durable_index = self.durable().max(self.log.base().index);
         let commit = self.commit.min(durable_index);
         let (config_index, config) = self.log.config_for(commit).clone();
+        let base_config = Some(self.log.config_of_snapshot(self.log.base().index));
+        let base_config = base_config.filter(|(index, _)| *index < config_index && *index <= self.log.base().index);
         HardState {
             promised: self.promised(),
             vote: self.vote(),
@@ -74,6 +76,7 @@ impl Replica {
             base: self.log.base(),
             config,
             config_index,
+            base_config: base_config.cloned(),
             incarnation: self.incarnation(),
             boot: self.boot(),
             rejects_old_releases: self.rejects_old_releases,

@@ -34,6 +34,9 @@ pub struct Log {
     /// Each configuration with its log index, in ascending order of index. The first is the one in force at the base, or a later
     /// committed one.
     configs: Vec<(Index, Membership)>,
+    /// After a restart, the configurations before `configs`, from the one in force at the base. Only snapshot offers use them.
+    /// The list is complete or empty.
+    earlier_configs: Vec<(Index, Membership)>,
     /// The `Slot::end_offset` of the batch at the base.
     start_offset: u64,
     /// The memory size of the cached batches.
@@ -57,6 +60,7 @@ impl Log {
             torn_slots: BTreeSet::new(),
             repairing_slots: BTreeSet::new(),
             configs: vec![(config_index, config)],
+            earlier_configs: Vec::new(),
             start_offset: 0,
             cached_bytes: 0,
             evicted_index: base.index,
@@ -181,6 +185,20 @@ impl Log {
         }
     }
 
+    /// Restores the configurations between the base and the superblock's configuration, unless a lost batch may hold one.
+    /// `batches` are the readable batches with a configuration.
+    pub fn restore_earlier_configs(&mut self, base_config: (Index, Membership), batches: &[Batch]) {
+        let first_index = self.configs[0].0;
+        let may_lack_config = self.unknown_slots.range(..first_index).any(|&index| self.may_be_config(index));
+        if may_lack_config || self.last_index().next() < first_index {
+            return;
+        }
+
+        let earlier_batches = batches.iter().filter(|batch| batch.index() < first_index);
+        self.earlier_configs = vec![base_config];
+        self.earlier_configs.extend(earlier_batches.map(|batch| (batch.index(), crate::member::decode_config(batch))));
+    }
+
     /// Drops all batches above `after`.
     pub fn truncate(&mut self, after: Index) {
         assert!(after >= self.base.index, "the log is truncated after {after}, below its base {}", self.base.index);
@@ -215,6 +233,9 @@ impl Log {
         let base_config_position =
             self.configs.iter().rposition(|&(config_index, _)| config_index <= base.index).unwrap_or(0);
         self.configs.drain(..base_config_position);
+        if self.configs[0].0 <= base.index {
+            self.earlier_configs.clear();
+        }
         self.evicted_index = self.evicted_index.max(base.index);
     }
 
@@ -231,6 +252,12 @@ impl Log {
     pub fn config_for(&self, index: Index) -> &(Index, Membership) {
         let position = self.configs.iter().rposition(|&(config_index, _)| config_index <= index).unwrap_or(0);
         &self.configs[position]
+    }
+
+    /// The configuration that belongs to a snapshot at `index`. If that is unknown, returns a later committed one.
+    pub fn config_of_snapshot(&self, index: Index) -> &(Index, Membership) {
+        let mut configs = self.earlier_configs.iter().chain(&self.configs);
+        configs.rfind(|(config_index, _)| *config_index <= index).unwrap_or(&self.configs[0])
     }
 
     pub fn configs(&self) -> &[(Index, Membership)] {
@@ -364,15 +391,18 @@ impl Log {
         if self.lacks_config(index) {
             self.configs.retain(|&(config_index, _)| config_index > index);
             self.configs.insert(0, (index, config));
+            self.earlier_configs.clear();
         }
     }
 
     /// Whether a lost batch at or below `up_to` may hold a configuration that `configs` lacks. A snapshot cannot supply it,
     /// because snapshots do not contain the configuration.
     pub fn may_hide_config(&self, up_to: Index) -> bool {
-        let may_be_config =
-            |index| self.header(index).is_none_or(|header| header.flags & quorate_journal::flag::CONFIG != 0);
-        self.unknown_slots.range(..=up_to).any(|&index| may_be_config(index) && self.lacks_config(index))
+        self.unknown_slots.range(..=up_to).any(|&index| self.may_be_config(index) && self.lacks_config(index))
+    }
+
+    fn may_be_config(&self, index: Index) -> bool {
+        self.header(index).is_none_or(|header| header.flags & quorate_journal::flag::CONFIG != 0)
     }
 
     /// The last entry that this node claims in elections, including unknown slots. If the entry's epoch is lost,

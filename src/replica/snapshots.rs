@@ -65,7 +65,7 @@ impl Replica {
     }
 
     /// The index up to which a majority of the members has verified snapshots.
-    pub(super) fn recyclable(&self) -> Index {
+    pub fn recyclable(&self) -> Index {
         if !self.is_leader() {
             return self.retention.recyclable();
         }
@@ -260,7 +260,7 @@ impl Replica {
     }
 
     fn send_snapshot_offer(&mut self, to: NodeId, base: Base) {
-        let (config_index, config) = self.log.config_for(base.index).clone();
+        let (config_index, config) = self.log.config_of_snapshot(base.index).clone();
         let (epoch, is_leader) = (self.promised(), self.is_leader());
         self.send(to, Msg::SnapshotOffer { epoch, is_leader, base, length: DELTA_LENGTH, config, config_index });
     }

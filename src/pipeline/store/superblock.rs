@@ -143,6 +143,7 @@ fn next_superblock(log: &Log, change: &Change) -> Superblock {
         let base = *base;
         superblock.hard_state.config = config.clone();
         superblock.hard_state.config_index = *config_index;
+        superblock.hard_state.base_config = None;
         superblock.begin_era(base.index);
         superblock.watermark = base.index;
         superblock.recycled_index = base.index;

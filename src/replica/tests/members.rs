@@ -336,3 +336,54 @@ fn committed_config_reaches_superblock_once_locally_durable() {
     node.on_durable(now, index);
     assert_eq!(node.poll_effects().filter(saves_config).count(), 0, "the configuration is saved only once");
 }
+
+/// Starts a node from `hard_state`, with the batches that `node` has above that base.
+fn restarted(node: &Replica, hard_state: HardState) -> Replica {
+    let indexes = hard_state.base.index.0 + 1..=node.last_index().0;
+    let batches = Vec::from_iter(indexes.map(|index| node.batch(Index(index)).unwrap().clone()));
+    let headers = intact_slots(&batches);
+    let configs = batches.into_iter().filter(|batch| batch.has_flag(quorate_journal::flag::CONFIG)).collect();
+    let recovered = RecoveredState { hard_state, headers, configs, ..RecoveredState::default() };
+    restart(node.node_id().0, 3, recovered)
+}
+
+/// Returns the index and the size of the configuration that `node` offers with its snapshot at `base`.
+fn offered_config(node: &mut Replica, base: Base) -> (Index, usize) {
+    node.snapshots.replace_all(base);
+    node.retention.on_leader_report(base.index, Index(0));
+    let requester = followers_of(node.node_id())[0];
+    node.on_snapshot_request(Nanos(1), requester, node.promised(), Index(0));
+    let as_offer = |msg| match msg {
+        Msg::SnapshotOffer { config, config_index, .. } => Some((config_index, config.members().len())),
+        _ => None,
+    };
+    sent_messages(node).into_iter().find_map(as_offer).expect("the node offers its snapshot")
+}
+
+#[test]
+fn a_restarted_node_offers_the_configuration_of_its_snapshot() {
+    let (mut cluster, leader) = Cluster::with_leader(3);
+    let mut snapshots = Vec::new();
+    for new_id in 4..=6 {
+        let index = cluster.propose(leader);
+        cluster.run(300);
+        let node = cluster.node(leader);
+        snapshots.push((base_at(node, index.0), (node.log().config_index(), node.config().members().len())));
+
+        cluster.isolated_nodes.push(NodeId(new_id));
+        let config = cluster.node(leader).config().with_member(member(new_id, Role::Learner));
+        cluster.propose_config(leader, &config).unwrap();
+        cluster.run(300);
+    }
+
+    let original = cluster.node(leader);
+    let mut node = restarted(original, original.hard_state());
+    for (position, (base, _)) in snapshots.iter().enumerate() {
+        node.snapshots.replace_all(*base);
+        node.rebase(Nanos(1), *base);
+        node = restarted(original, node.hard_state());
+        for (snapshot, expected) in &snapshots[position..] {
+            assert_eq!(offered_config(&mut node, *snapshot), *expected, "with the base {}", base.index);
+        }
+    }
+}
