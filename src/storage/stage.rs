@@ -177,7 +177,10 @@ impl Storage {
             StorageIn::Unthrottle => cx.pages.is_stopping = true,
             StorageIn::Reclaim => cx.pages.reclaim(cx.config.limits.spare_page_bytes),
             StorageIn::KeepRoot(index) => cx.pages.root_files.keep(index),
-            StorageIn::RemoveRoot(index) => cx.pages.remove_root(index),
+            StorageIn::RemoveRoot(index) => {
+                cx.pages.remove_root(index);
+                self.checkpointer.schedule.on_space_freed();
+            }
             StorageIn::ReceiveDelta { attempt_id, base } => self.receiver.restart(cx, attempt_id, base),
             StorageIn::DeltaPart(part) => self.receiver.on_part(cx, part),
             StorageIn::DiscardReceived(index) => {

@@ -14,6 +14,8 @@ use testkit::writers::{WriterPool, audit};
 use testkit::zk::{self, ZkClient};
 use testkit::{Cluster, Node, env_or, put_op, wait_for};
 
+use crate::checkpoints::checkpoint_counter;
+
 /// Regression test: a node on a 200 MB disk used to stop accepting writes within a minute. Its log filled the disk before the
 /// first snapshot, and a half-created segment took the remaining space. No snapshot could be written, and a restart did not help.
 #[test]
@@ -116,6 +118,68 @@ fn a_member_fetches_the_largest_state_that_its_disk_is_planned_for() {
     (0..2).for_each(|_| overwrite());
     wait_for("a checkpoint", || (status_number(&cluster, lagging_id, "/checkpoint/completed") > 0).then_some(()));
     await_agreement(&cluster.nodes());
+}
+
+/// Sets or clears the immutable attribute of a node's page files. Writes to such a file fail.
+fn change_page_files(node: &Node, attribute: &str) {
+    let script = format!("chattr {attribute} pages-*");
+    testkit::run_ok(std::process::Command::new("sh").args(["-c", &script]).current_dir(&node.data));
+}
+
+fn is_full_after_failure(log: &str) -> bool {
+    log.rfind("the log is full") > log.rfind("free space again") && log.contains("is abandoned")
+}
+
+/// Regression test: a leader whose log was full did not ask the followers for the checkpoint that it needed, if one of its own
+/// had just failed. Writes stalled until it transferred leadership, which takes 11 seconds with this state.
+#[test]
+#[ignore = "needs root for chattr"]
+fn writes_resume_when_a_failed_checkpoint_has_been_repeated() {
+    const KEY_COUNT: u32 = 1_750;
+    let cluster = Cluster::start_with(testkit::quorate(&[]), &["--disk", "3000000000", "--cores", "1"]);
+    let leader = cluster.node(cluster.leader());
+    cluster.kill(&[cluster.follower()]);
+    let mut client = leader.client();
+    let mut keys = (0..KEY_COUNT).cycle();
+    let mut put = || {
+        let key = keys.next().unwrap().to_be_bytes();
+        wait_for("an accepted write", || client.put(&key, &[1; 200_000]).ok());
+    };
+    (0..KEY_COUNT + 200).for_each(|_| put());
+
+    let acked_count = AtomicU64::new(0);
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for _ in 0..400 {
+                put();
+                acked_count.fetch_add(1, Ordering::Relaxed);
+            }
+        });
+        change_page_files(&leader, "+i");
+        testkit::poll_until(testkit::TIMEOUT, || is_full_after_failure(&leader.log()).then_some(()));
+        change_page_files(&leader, "-i");
+
+        let longest_stall = longest_idle_stall(&cluster, &acked_count, || writer.is_finished());
+        println!("the longest stall without a running checkpoint took {longest_stall:?}");
+        assert!(longest_stall < Duration::from_secs(4));
+    });
+    assert!(checkpoint_counter(&leader, "abandoned") > 0);
+}
+
+/// The longest time in which no write was acknowledged and no node wrote a checkpoint. It does not depend on the disk's speed.
+fn longest_idle_stall(cluster: &Cluster, acked_count: &AtomicU64, is_done: impl Fn() -> bool) -> Duration {
+    let is_writing_checkpoint = |node: &Node| node.status()["checkpoint"]["running_bytes"].as_u64() > Some(0);
+    let mut longest_stall = Duration::ZERO;
+    let mut progress_at = Instant::now();
+    while !is_done() {
+        let count_before = acked_count.load(Ordering::Relaxed);
+        std::thread::sleep(Duration::from_millis(100));
+        if acked_count.load(Ordering::Relaxed) > count_before || cluster.nodes().iter().any(is_writing_checkpoint) {
+            progress_at = Instant::now();
+        }
+        longest_stall = longest_stall.max(progress_at.elapsed());
+    }
+    longest_stall
 }
 
 /// Regression test: the leader used to replicate to a follower only as fast as the follower's disk could write. With a disk

@@ -58,12 +58,10 @@ impl Order {
             self.execute_effects(now);
             self.timings.on_proposed(now, index, queue_time);
         }
-        // A full log needs a snapshot, unless a snapshot already exists at the last index. Another snapshot of the same state
-        // would not free any space.
-        let needs_space = self.disk_space.is_log_full && self.snapshots.root(self.replica.last_index()).is_none();
+        let needs_space = self.disk_space.is_log_full && self.can_snapshot_free_log();
         let needs_snapshot = needs_space || self.disk_space.is_exhausted() || self.replica.is_snapshot_requested();
         if needs_snapshot
-            && self.snapshots.can_request(now)
+            && self.snapshots.can_request(now, self.disk_space.is_exhausted())
             // When the log is full, wait for in-flight batches to commit, because one of them may already request a snapshot.
             && (!self.disk_space.is_log_full || self.replica.uncommitted_count() == 0)
             && self.replica.can_propose()

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use quorate_base::Nanos;
-use quorate_journal::DiskSpace;
 use quorate_journal::message::StoreIn;
+use quorate_journal::{DiskSpace, flag};
 use quorate_storage::volume::VolumeStats;
 
 use super::{Order, OrderLimits};
@@ -146,6 +146,16 @@ impl Order {
         if self.disk_space.update_quorum_capacity(capacity) && capacity > 2 {
             self.send_to_apply(ApplyIn::QuorumCapacity(capacity));
         }
+    }
+
+    /// Whether a batch that asks all members for a snapshot can free space in the log. The log is recycled only up to a snapshot
+    /// that a majority has, so this node's own snapshot of the last batch may not be enough.
+    pub(super) fn can_snapshot_free_log(&self) -> bool {
+        let last_index = self.replica.last_index();
+        let last_header = self.replica.log().header(last_index);
+        let were_members_asked = last_header.is_some_and(|header| header.flags & flag::SNAPSHOT != 0);
+
+        self.snapshots.root(last_index).is_none() || self.replica.recyclable() < last_index && !were_members_asked
     }
 
     /// Transfers leadership if this leader cannot accept writes because its log or its memory stays full. That happens when a snapshot runs out

@@ -30,7 +30,9 @@ pub struct SnapshotTracker {
     pub is_requested: bool,
     /// Whether a checkpoint was requested from the storage stage and has not started yet.
     is_checkpoint_requested: bool,
-    /// The earliest time to propose the next snapshot, used to back off after a failure.
+    /// Whether this node's last checkpoint has failed.
+    pub has_failed: bool,
+    /// The earliest time to propose the next snapshot while snapshots fail, here or on a majority.
     pub not_before: Nanos,
     /// New bases that are not yet durable in the superblock, each with the snapshots that it makes obsolete. Oldest first.
     pending_rebases: VecDeque<(Base, Vec<Index>)>,
@@ -63,9 +65,11 @@ impl SnapshotTracker {
         self.roots.last_key_value().map_or(Index(0), |(index, _)| *index)
     }
 
-    /// Whether a snapshot may be proposed now. The leader proposes one snapshot at a time, and waits until `not_before`.
-    pub fn can_request(&self, now: Nanos) -> bool {
-        !self.is_requested && now >= self.not_before
+    /// Whether a snapshot may be proposed now. The leader proposes one snapshot at a time. It backs off only while snapshots
+    /// fail, because the writes to a full log wait meanwhile.
+    pub fn can_request(&self, now: Nanos, is_space_exhausted: bool) -> bool {
+        let is_failing = self.has_failed || is_space_exhausted;
+        !self.is_requested && (!is_failing || now >= self.not_before)
     }
 
     /// Updates the cumulative size of the log. A decrease after a truncation is ignored.

@@ -48,11 +48,13 @@ impl Order {
             StorageOut::CheckpointSaved { base, root } => {
                 self.snapshots.add(root);
                 self.snapshots.is_requested = false;
+                self.snapshots.has_failed = false;
                 self.disk_space.postpone_transfer(now);
                 self.replica.on_snapshot_saved(now, base);
             }
             StorageOut::CheckpointFailed => {
                 self.snapshots.is_requested = false;
+                self.snapshots.has_failed = true;
                 self.snapshots.not_before = now.plus(self.disk_space.snapshot_backoff());
                 self.replica.on_snapshot_failed();
                 self.transfer_if_full(now);

@@ -60,6 +60,13 @@ impl Schedule {
         self.is_frequent = self.is_worthwhile(now) || self.has_memory_pressure();
     }
 
+    /// Ends the delay after a failed checkpoint, because the next attempt has more space.
+    pub fn on_space_freed(&mut self) {
+        if self.has_failed {
+            self.not_before = Nanos(0);
+        }
+    }
+
     /// Whether a checkpoint is needed to free memory.
     pub fn has_memory_pressure(&self) -> bool {
         self.progress.is_memory_low && self.progress.dirty.bytes >= self.limits.dirty_bytes_max

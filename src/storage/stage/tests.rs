@@ -170,3 +170,18 @@ fn a_checkpoint_pauses_beside_a_busy_log_unless_it_must_hurry() {
         assert_eq!(harness.settle().0.is_empty(), pauses);
     }
 }
+
+#[test]
+fn a_failed_checkpoint_is_repeated_as_soon_as_an_older_one_is_removed() {
+    let mut harness = Harness::new();
+    harness.begin_checkpoint(7);
+    harness.confirm_checkpoint();
+    harness.begin_checkpoint(8);
+    harness.settle();
+    harness.storage.checkpointer.abandon(&mut harness.storage.cx);
+    harness.apply.0.send(StateEvent::Progress(StateProgress { has_replayed: true, ..StateProgress::default() }));
+    assert!(harness.settle().1.is_empty());
+
+    harness.order.0.send(StorageIn::RemoveRoot(Index(6)));
+    assert!(matches!(harness.settle().1[..], [StateRequest::BeginCheckpoint { .. }]));
+}
