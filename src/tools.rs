@@ -31,12 +31,14 @@ mod trace;
 mod transfer;
 mod zoo_cfg;
 
+use std::any::TypeId;
 use std::ffi::{OsStr, OsString};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Result;
-use clap::{Parser, Subcommand};
+use clap::builder::{PathBufValueParser, TypedValueParser};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 #[derive(Parser)]
 #[command(name = "quorate", version, about = "A replicated coordination server for Linux", after_help = keys::EXIT_STATUS_HELP)]
@@ -121,8 +123,19 @@ impl Cli {
         if let Some(name) = alias {
             args.insert(1, name.into());
         }
-        Cli::parse_from(args)
+
+        let matches = reject_urls(Cli::command()).get_matches_from(args);
+        Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
     }
+}
+
+/// Makes each argument of `command` and its subcommands that takes a path reject a URL.
+fn reject_urls(command: clap::Command) -> clap::Command {
+    let check_path = |arg: clap::Arg| {
+        let is_path = arg.get_value_parser().type_id() == TypeId::of::<PathBuf>();
+        if is_path { arg.value_parser(PathBufValueParser::new().try_map(quorate_base::local_path)) } else { arg }
+    };
+    command.mut_args(check_path).mut_subcommands(reject_urls)
 }
 
 /// Restores the default SIGPIPE action for commands that only print, so that they exit silently when piped into a program such as
@@ -187,6 +200,6 @@ mod tests {
 
     #[test]
     fn the_command_line_is_consistent() {
-        <Cli as clap::CommandFactory>::command().debug_assert();
+        reject_urls(Cli::command()).debug_assert();
     }
 }

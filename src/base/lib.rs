@@ -13,6 +13,7 @@ mod duration;
 mod identity;
 mod ids;
 pub mod keys;
+mod local_path;
 mod members;
 pub mod permissions;
 pub mod ports;
@@ -28,6 +29,7 @@ pub use identity::Identity;
 pub use ids::{
     BootCount, Chain, ClusterId, ConnId, Epoch, Fingerprint, Incarnation, Index, MemberId, Nanos, NodeId, Origin,
 };
+pub use local_path::{UrlAsPath, local_path};
 pub use members::{MEMBERS_MAX, Member, Membership, Plan, Role, STEPS_MAX, Step, host_of};
 pub use permissions::{ANYBODY, Permission, Permissions};
 pub use rng::Rng;

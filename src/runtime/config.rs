@@ -359,6 +359,7 @@ impl Args {
         let tls = self.tls()?;
         let permissions = self.permissions(admin, tls.as_ref().map(|(_, clients)| *clients))?;
         let data_dir = self.data.clone().unwrap_or_else(|| "./quorate-data".into());
+        let data_dir = quorate_base::local_path(data_dir).map_err(|error| config_error("data", error.to_string()))?;
         let (has_tls, door_args) = (tls.is_some(), self.doors.per_door());
         let node_settings = NodeSettings { id: NodeId(node), data_dir: &data_dir, peer, has_tls, doors: &door_args };
         let (mut listen, doors) = self.doors.validate(&node_settings)?;

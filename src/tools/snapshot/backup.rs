@@ -19,7 +19,8 @@ use crate::tools::nodes::AdminTargets;
 #[derive(clap::Args)]
 #[group(skip)]
 pub struct BackupArgs {
-    /// A folder for backups, instead of FILE. Their names contain cluster, date and batch.
+    /// A folder on this host for backups, instead of FILE. Their names contain cluster, date and batch. For an object store, use
+    /// --to-command.
     #[arg(long, value_name = "DIR", conflicts_with = "file")]
     to: Option<PathBuf>,
     /// Instead of a folder, a shell command that gets each backup on its standard input, and a name for it in QUORATE_BACKUP.

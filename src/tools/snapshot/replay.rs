@@ -92,6 +92,7 @@ pub fn run(args: &Args) -> Result<()> {
 }
 
 pub(super) fn write_snapshot(machine: &mut Machine, cluster: ClusterId, base: Base, path: &Path) -> Result<()> {
+    standalone::check_level(machine).context("the data directory belongs to another release")?;
     let (temp_path, chunks) = (temp_path_for(path)?, SnapshotChunks(machine.freeze(base.index)));
     let write = || {
         let mut standalone = StandaloneFile::create_empty(&temp_path, base.index)?;

@@ -4,12 +4,13 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use quorate_base::ports::{self, BlockingDisk, DiskFault};
 use quorate_base::{Block, Index, PAGE};
 use quorate_journal::pages::{self, Root};
 use quorate_journal::snapshot::{SnapshotFileError, Trailer, VerifiedSnapshot, read_verified};
 use quorate_realms::Machine;
+use quorate_realms::machine::ADVERTISED_LEVEL;
 use quorate_state::snapshot::{Loader, SnapshotError};
 
 use crate::tools::private_file;
@@ -135,5 +136,16 @@ pub fn read(path: &Path, max_bytes: u64) -> Result<(StandaloneFile, VerifiedSnap
         .fold((0, 0), |total, (.., part)| (total.0 + part.count_and_digest().0, total.1 + part.size_bytes()));
     parts.retain(|(realm, ..)| *realm == 0 || !is_large);
     machine.install(parts).with_context(error_context)?;
+    check_level(&machine).with_context(error_context)?;
     Ok((standalone, verified_snapshot, machine, size))
+}
+
+/// Fails if the state comes from a later release. A node of this build would not start with it.
+pub fn check_level(machine: &Machine) -> Result<()> {
+    let level = machine.core().level();
+    ensure!(
+        level <= ADVERTISED_LEVEL,
+        "its data has feature level {level}, and this build knows levels up to {ADVERTISED_LEVEL}; use the newer release"
+    );
+    Ok(())
 }

@@ -3,6 +3,14 @@
 use std::path::PathBuf;
 use std::time::SystemTime;
 
+use quorate_base::ports::{BlockingDisk, File};
+use quorate_base::{ClusterId, Index};
+use quorate_journal::message::Base;
+use quorate_journal::test_disk::TestDisk;
+use quorate_realms::machine::TEST_FEATURE_LEVEL;
+use quorate_realms::{ApplyContext, Effects, Machine, core};
+use quorate_state::command::{Command, Envelope, RealmId};
+use quorate_state::snapshot::EncodeStep;
 use quorate_wire::date;
 
 use super::*;
@@ -92,4 +100,68 @@ fn the_state_of_an_earlier_time_can_be_restored() {
         let present_keys: Vec<&str> = ["before", "between", "after"].into_iter().filter(has_key).collect();
         assert_eq!(present_keys, keys);
     }
+}
+
+#[test]
+fn a_url_is_not_taken_for_a_local_path() {
+    let (server_dir, work_dir) = (temp_dir(), temp_dir());
+    let mut server = Server::new(&server_dir.join("node"));
+    server.start();
+    let admin = server.admin_address();
+    let config = server_dir.join("url.toml");
+    std::fs::write(&config, "data = \"s3://bucket/q\"").unwrap();
+
+    for args in [
+        ["snapshot", "save", "--to", "s3://bucket/q", "--admin", &admin].as_slice(),
+        &["snapshot", "save", "gs://bucket/q", "--admin", &admin],
+        &["snapshot", "restore", "https://example.org/q"],
+        &["salvage", "data", "--to", "s3://bucket/q"],
+        &["format", "--data", "file:///var/lib/quorate"],
+        &["format", "--config", path_str(&config)],
+        &["man", "s3://bucket/q"],
+    ] {
+        let error = testkit::run_failing(testkit::quorate(args).current_dir(work_dir.path()));
+        assert_contains(&error, &["is a URL"]);
+        assert_eq!(work_dir.read_dir().unwrap().count(), 0, "{args:?}");
+    }
+}
+
+/// Returns the backup of an empty cluster at this feature level.
+fn backup_at_level(level: u16) -> Vec<u8> {
+    let mut machine = Machine::new();
+    let envelope = Envelope { realm: RealmId::Core as u8, kind: core::RAISE_LEVEL, ..Envelope::default() };
+    let command = Command { envelope, payload: &level.to_le_bytes() };
+    _ = machine.apply(&ApplyContext::default(), &command, false, &mut Effects::new(false)).unwrap();
+
+    let base = Base { index: Index(1), ..Base::default() };
+    let mut encoder = machine.freeze(base.index);
+    let mut chunks = Vec::new();
+    loop {
+        match encoder.advance(usize::MAX) {
+            EncodeStep::More => {}
+            EncodeStep::Chunk(block) => chunks.push(block),
+            EncodeStep::End => break,
+        }
+    }
+
+    let mut disk = TestDisk::default();
+    let file = File::Snapshot(base.index);
+    quorate_journal::snapshot::write(&mut disk, ClusterId(1), file, chunks.into_iter(), base).unwrap();
+    let (_, length) = disk.files().unwrap()[0];
+    let mut bytes = vec![0; length as usize];
+    disk.read(file, 0, &mut bytes).unwrap();
+    bytes
+}
+
+#[test]
+fn a_backup_of_a_later_release_is_rejected() {
+    let dir = temp_dir();
+    let (backup, data) = (dir.join("backup"), dir.join("data"));
+    std::fs::write(&backup, backup_at_level(TEST_FEATURE_LEVEL)).unwrap();
+    let expected = format!("feature level {TEST_FEATURE_LEVEL}");
+
+    let error = run_failing(&["snapshot", "restore", path_str(&backup), "--data", path_str(&data)]);
+    assert_contains(&error, &[&expected, "newer release"]);
+    assert!(!data.exists());
+    assert_contains(&run_failing(&["snapshot", "verify", path_str(&backup)]), &[&expected]);
 }
