@@ -45,12 +45,17 @@ impl ResultsDir {
     }
 
     pub fn run_dir(&self, workload: &str, system: &str, round: usize) -> PathBuf {
-        self.dir.join(format!("runs/{workload}/{system}/{round}"))
+        run_dir(&self.dir, workload, system, round)
     }
 
     pub fn write(&self, name: &str, value: &Value) -> Result<()> {
         write_text(&self.dir.join(name), &format!("{:#}\n", PathRedactor::from_env().redact_json(value)))
     }
+}
+
+/// The folder of one run in the results folder `dir`.
+pub fn run_dir(dir: &Path, workload: &str, system: &str, round: usize) -> PathBuf {
+    dir.join(format!("runs/{workload}/{system}/{round}"))
 }
 
 pub fn write_text(path: &Path, text: &str) -> Result<()> {

@@ -1,19 +1,22 @@
 //! Runs a suite file: starts each system, measures each workload, cleans up, and writes the report. One system runs at a time, and
 //! each round begins with another one. A run that has a result is not repeated, so the same command continues after an interruption.
+//! That requires the same suite, flags and programs.
 
 mod file;
+mod programs;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use file::{Suite, Variant, Workload};
-use serde_json::json;
+use programs::Programs;
+use serde_json::{Value, json};
 
 use super::abuse;
 use super::args::parse_flags;
 use super::cluster::{self, check_interrupt};
-use super::folder::{ResultsDir, write_text};
+use super::folder::{ResultsDir, run_dir, write_text};
 use super::measure::{Outcome, measure};
 use crate::cluster::deployment::Deployment;
 use crate::cluster::system::System;
@@ -28,7 +31,7 @@ use crate::types::{Exit, Failure, OrExit};
 pub struct SuiteArgs {
     /// The suite; loadgen/suites has examples and explains the format
     file: PathBuf,
-    /// The folder for the raw files and the report. An unfinished one is continued
+    /// The folder for the raw files and the report. An unfinished one is continued, if the programs are the same
     #[arg(long, value_name = "DIR")]
     results: PathBuf,
     /// Run at most this many rounds
@@ -83,10 +86,41 @@ impl SuiteArgs {
         );
         Ok((suite, text))
     }
+
+    /// Returns the labels of the runs that already have a result. Fails if other programs have produced one of them.
+    fn find_reusable_runs(&self, suite: &Suite, programs: &Programs) -> Result<Vec<String>> {
+        let mut labels = Vec::new();
+        for (name, workload) in suite.rows() {
+            let rounds = 1..=workload.rounds.unwrap_or(suite.rounds);
+            for (round, system) in rounds.flat_map(|round| suite.systems.iter().map(move |system| (round, system))) {
+                let Some(result) = finished_result(&run_dir(&self.results, &name, &system.name, round)) else {
+                    continue;
+                };
+
+                let label = run_label(&name, system, round);
+                programs.check_result(system, &result).map_err(|error| {
+                    anyhow!("{} has a result for {label}, but {error}; pass another --results", self.results.display())
+                })?;
+                labels.push(label);
+            }
+        }
+        Ok(labels)
+    }
+}
+
+/// The result of the run in `dir`, if `Runner::save` has completed it.
+fn finished_result(dir: &Path) -> Option<Value> {
+    report::read_json(&dir.join("result.json")).ok().filter(|result| result.get("exit").is_some())
+}
+
+fn run_label(row_name: &str, system: &System, round: usize) -> String {
+    format!("{row_name}, {}, round {round}", system.name)
 }
 
 pub fn run_command(args: &SuiteArgs) -> Result<Exit, Failure> {
     let (suite, text) = args.read_suite().or_exit(Exit::Usage)?;
+    let programs = Programs::read(&suite.systems).or_exit(Exit::Usage)?;
+    let reused_runs = args.find_reusable_runs(&suite, &programs).or_exit(Exit::Usage)?;
     let inventory = Inventory::connect(&args.hosts, true)?;
     if inventory.network_command.is_none()
         && suite.variants.iter().any(|variant| variant.rtt_ms + variant.loss_percent > 0.0)
@@ -96,11 +130,13 @@ pub fn run_command(args: &SuiteArgs) -> Result<Exit, Failure> {
     }
     let folder = ResultsDir::open(&args.results, suite.series(), &inventory).or_exit(Exit::Usage)?;
     write_text(&args.results.join("suite.toml"), &text).or_exit(Exit::Usage)?;
-    let mut runner = Runner { args, suite: &suite, inventory, folder, exit: Exit::Success };
+    let mut runner = Runner { args, suite: &suite, programs, inventory, folder, exit: Exit::Success };
     let result = runner.run_rounds().and(runner.set_network(&Variant::default()));
     let summary = report::write_folder(&args.results).or_exit(Exit::Partial);
     let (targets, exit) = result.and(summary)?;
-    println!("{targets}The report is {}.", args.results.join("README.md").display());
+    print!("{targets}");
+    reused_runs.iter().for_each(|label| println!("Reused from an earlier command: {label}"));
+    println!("The report is {}.", args.results.join("README.md").display());
     Ok(runner.exit.or_worse(exit))
 }
 
@@ -118,6 +154,7 @@ fn read_figure(name: &str, script: &str, cluster: &Deployment) -> Result<f64> {
 struct Runner<'a> {
     args: &'a SuiteArgs,
     suite: &'a Suite,
+    programs: Programs,
     inventory: Inventory,
     folder: ResultsDir,
     exit: Exit,
@@ -150,13 +187,14 @@ impl Runner<'_> {
         for workload in self.suite.workloads.iter().filter(|workload| workload.runs_on(system)) {
             let name = variant.row_name(&workload.name);
             let dir = self.folder.run_dir(&name, &system.name, round);
-            if round > self.rounds_of(workload) || !self.args.selects_row(&name) || dir.join("result.json").exists() {
+            if round > self.rounds_of(workload) || !self.args.selects_row(&name) || finished_result(&dir).is_some() {
                 continue;
             }
             let is_new = reusable_cluster.is_none() || workload.new_cluster;
             let cluster = match reusable_cluster.take().filter(|_| !workload.new_cluster) {
                 Some(cluster) => cluster,
                 None => {
+                    self.programs.check_unchanged(system).or_exit(Exit::Partial)?;
                     self.set_network(variant)?;
                     let warmup_secs = if workload.new_cluster { 0 } else { system.warmup_secs };
                     let system = System { nodes: variant.nodes.unwrap_or(system.nodes), warmup_secs, ..system.clone() };
@@ -168,7 +206,7 @@ impl Runner<'_> {
             results::prepare_dir(&dir).or_exit(Exit::Partial)?;
             let result = self.run_workload(workload, variant, &cluster, is_new, &dir);
             check_interrupt().inspect_err(|_| _ = fs::remove_dir_all(&dir))?;
-            let label = format!("{name}, {}, round {round}", system.name);
+            let label = run_label(&name, system, round);
             let is_healthy = self.save(&label, result, &cluster, &dir).or_exit(Exit::Partial)?;
             reusable_cluster =
                 Some(cluster).filter(|cluster| is_healthy && !workload.new_cluster && cluster.check_running().is_ok());
@@ -239,6 +277,7 @@ impl Runner<'_> {
                 let remark = if exit == Exit::Success { String::new() } else { format!(" ({exit:?})") };
                 eprintln!("{label}: {rate} ops/s, p50 {p50} us, p99 {p99} us{remark}");
                 json["exit"] = json!(exit as u8);
+                json["sha256"] = self.programs.to_json(&cluster.system);
                 results::write_result(dir, &json).with_context(|| format!("cannot write to {}", dir.display()))?;
                 exit
             }

@@ -50,6 +50,8 @@ pub struct Measurement {
     pub history_files: Vec<PathBuf>,
     /// The most recent connection error.
     pub last_error: Option<String>,
+    /// Why a thread did not get the priority that `--realtime` asks for.
+    pub realtime_error: Option<String>,
     /// The reasons why the result is incomplete, if any.
     pub notes: Vec<String>,
 }

@@ -163,6 +163,9 @@ fn coordinate(
     let explain = |samples: Vec<_>| tail::explain(plan, clock, (start, end), &aggregator.total, &samples);
     let tail = steal_sampler
         .and_then(|thread| explain(thread.join().ok()?).map_err(|error| shared.add_note(error.to_string())).ok());
+    if let Some(error) = &*shared.realtime_error.lock().expect("not poisoned") {
+        eprintln!("loadgen: --realtime has no effect ({error}); run as root, or allow it with `ulimit -r 1`");
+    }
     let notes = std::mem::take(&mut *shared.notes.lock().expect("not poisoned"));
     let workers = processes.map(ProcessPool::reports).unwrap_or_default();
     Some(Measurement {
@@ -189,6 +192,7 @@ fn coordinate(
             .filter_map(|thread| Some(history_part_path(history_path?, thread)))
             .collect(),
         last_error: shared.last_error.lock().expect("not poisoned").take(),
+        realtime_error: shared.realtime_error.lock().expect("not poisoned").take(),
         notes,
     })
 }

@@ -31,6 +31,7 @@ pub struct SharedState {
     pub warmup_start: AtomicU64,
     pub stop_flag: Arc<AtomicBool>,
     pub last_error: Mutex<Option<String>>,
+    pub realtime_error: Mutex<Option<String>>,
     pub notes: Mutex<Vec<String>>,
 }
 
@@ -43,6 +44,7 @@ impl SharedState {
             warmup_start: AtomicU64::new(0),
             stop_flag,
             last_error: Mutex::new(None),
+            realtime_error: Mutex::new(None),
             notes: Mutex::new(Vec::new()),
         }
     }

@@ -67,6 +67,7 @@ enum ChildMessage {
     Ended {
         gaps: Vec<(u64, u64)>,
         last_error: Option<String>,
+        realtime_error: Option<String>,
         notes: Vec<String>,
         cpu_us: u64,
         longest_pause: u64,
@@ -256,11 +257,15 @@ impl Proxy {
                     self.report.late_sends += second.stats.late_sends;
                     _ = seconds.send(second);
                 }
-                Some(ChildMessage::Ended { gaps, last_error, notes, cpu_us, longest_pause }) => {
+                Some(ChildMessage::Ended { gaps, last_error, realtime_error, notes, cpu_us, longest_pause }) => {
                     (self.report.gaps, self.report.cpu_us, self.report.longest_pause_ms) =
                         (gaps, cpu_us, longest_pause / MILLI);
                     if last_error.is_some() {
                         *shared.last_error.lock().expect("not poisoned") = last_error;
+                    }
+                    if let Some(error) = realtime_error {
+                        let error = format!("on {}: {error}", self.report.host);
+                        *shared.realtime_error.lock().expect("not poisoned") = Some(error);
                     }
                     notes.into_iter().for_each(|note| shared.add_note(format!("on {}: {note}", self.report.host)));
                     break;

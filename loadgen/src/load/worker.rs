@@ -92,10 +92,12 @@ fn run_worker<D: Driver>(run: RunContext<'_>, thread: usize, reports: Sender<Sec
     }
 }
 
-/// Gives this thread real-time priority, if that is permitted. Otherwise late sends will mark the run as invalid.
-fn raise_priority() {
+/// Gives this thread real-time priority.
+fn raise_priority() -> Result<(), String> {
     let thread_id = rustix::thread::gettid().as_raw_nonzero().to_string();
-    _ = std::process::Command::new("chrt").args(["--fifo", "--pid", "1", &thread_id]).output();
+    let output = std::process::Command::new("chrt").args(["--fifo", "--pid", "1", &thread_id]).output();
+    let output = output.map_err(|error| format!("cannot run chrt: {error}"))?;
+    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).trim().into()) }
 }
 
 struct Worker<'a, D> {
@@ -220,8 +222,11 @@ impl<'a, D: Driver> Worker<'a, D> {
         self.engine.busy_poll = 1_000 * u64::from(plan.busy_poll_us);
         self.engine.recorder.slowest_writes = plan.explain.then(Default::default);
         self.engine.recorder.begin(warmup_start, (window_start, window_end));
-        if plan.realtime && plan.is_open_loop() {
-            raise_priority();
+        if plan.realtime
+            && plan.is_open_loop()
+            && let Err(error) = raise_priority()
+        {
+            *shared.realtime_error.lock().expect("not poisoned") = Some(error);
         }
         self.clock.sleep_until(warmup_start);
         if plan.is_open_loop() {

@@ -123,7 +123,8 @@ pub struct LoadArgs {
     /// Send only at multiples of this many microseconds, to save wake-ups (open loop only). Latencies include the delay
     #[arg(long, value_name = "US", default_value_t = 0)]
     pub tick_us: u16,
-    /// Run an open loop with real-time priority where that is permitted. Use this if the servers share the client's cores
+    /// Run an open loop with real-time priority, which needs root or `ulimit -r 1`. Use this if the servers share the client's
+    /// cores
     #[arg(long)]
     pub realtime: bool,
     /// Spin for this many microseconds before sleeping. Each thread needs an idle CPU

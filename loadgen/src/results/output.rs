@@ -52,10 +52,13 @@ pub fn find_problems(plan: &Plan, measurement: &Measurement) -> Problems {
     let mut problems = Problems::default();
     let late_fraction = late_send_fraction(measurement);
     if late_fraction > LATE_FRACTION_MAX {
-        problems.invalid_reasons.push(format!(
-            "{:.2} % of the sends were more than 1 ms late; on a host shared with the servers pass --realtime",
-            late_fraction * 100.0
-        ));
+        let advice = match measurement.realtime_error {
+            Some(_) => "--realtime had no effect",
+            None if plan.realtime => "give loadgen cores of its own",
+            None => "on a host shared with the servers pass --realtime",
+        };
+        let percent = late_fraction * 100.0;
+        problems.invalid_reasons.push(format!("{percent:.2} % of the sends were more than 1 ms late; {advice}"));
     }
     // This check does not apply to open loops. They wake up constantly to follow their schedule, so high CPU usage does not mean
     // that they are late.
@@ -232,6 +235,9 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
     }
     object.insert("fault".into(), json!(measurement.fault.as_ref().and_then(|fault| fault.as_ref().ok())));
     object.insert("secs".into(), round(measurement.secs));
+    if let Some(error) = &measurement.realtime_error {
+        object.insert("realtime_error".into(), error.as_str().into());
+    }
     object.insert("invalid".into(), problems.invalid_reasons.into());
     object.insert("partial".into(), problems.partial_reasons.into());
     object.insert("behind".into(), problems.shortfalls.into());

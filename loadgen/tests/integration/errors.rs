@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Output};
 use std::thread;
 use std::time::Duration;
@@ -227,4 +228,21 @@ fn a_single_run_folder_is_distinguished_from_a_report_folder() {
     fs::write(folder.path().join("result.json"), "{}").expect("written");
     let output = Command::new(LOADGEN).arg("report").arg(folder.path()).output().expect("loadgen runs");
     assert_output(&output, 2, &["contains a single run", "series.json"]);
+}
+
+#[test]
+fn a_denied_realtime_priority_is_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let chrt = dir.path().join("chrt");
+    fs::write(&chrt, "#!/bin/sh\necho 'chrt: Operation not permitted' >&2; exit 1\n").unwrap();
+    fs::set_permissions(&chrt, fs::Permissions::from_mode(0o755)).unwrap();
+    let path = format!("{}:{}", dir.path().display(), std::env::var("PATH").unwrap());
+    let server = NullServer::start("native");
+
+    for procs in [1, 2] {
+        let flags = format!("--secs 1 --rate 100 --realtime --procs {procs}");
+        let output = command("native", &server.address, &flags).env("PATH", &path).output().unwrap();
+        testkit::assert_contains(&crate::stderr_of(&output), &["--realtime has no effect", "not permitted", "root"]);
+        testkit::assert_contains(&json(&output)["realtime_error"].to_string(), &["not permitted"]);
+    }
 }

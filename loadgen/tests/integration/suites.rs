@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use testkit::{Process, wait_until};
@@ -86,4 +87,28 @@ workloads = [
 targets = [{ what = "notes", workload = "b", figure = "notes", system = "null" }]"#;
     fs::write(dir.path().join("s.toml"), suite).unwrap();
     assert_output(&loadgen_in(dir.path(), "suite s.toml --results out --first-port 25760"), 0, &["782"]);
+}
+
+#[test]
+fn results_are_reused_only_for_the_same_program() {
+    let dir = tempfile::tempdir().unwrap();
+    let program = dir.path().join("server");
+    fs::write(&program, format!("#!/bin/sh\nexec {LOADGEN} \"$@\"\n")).unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    let suite = SUITE.replace("1e9", "1").replace("base =", "program = 'server', base =");
+    fs::write(dir.path().join("s.toml"), suite).unwrap();
+    let run = || loadgen_in(dir.path(), "suite s.toml --results out --first-port 25780");
+    assert!(String::from_utf8_lossy(&run().stdout).contains("reached"));
+    let second_output = run();
+
+    fs::write(&program, "#!/bin/sh\nexit 1\n").unwrap();
+    assert_output(&run(), 2, &["txn, a, round 1", "another program", "--results"]);
+    assert_output(&second_output, 0, &["reached", "Reused from an earlier command: txn, a, round 1"]);
+}
+
+#[test]
+fn a_url_is_not_taken_for_a_local_path() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("s.toml"), SUITE).unwrap();
+    assert_output(&loadgen_in(dir.path(), "suite s.toml --results s3://bucket/q --first-port 25790"), 2, &["is a URL"]);
 }

@@ -129,6 +129,7 @@ fn measure(run: RunContext<'_>, warmup_start: u64, seconds: &Receiver<SecondRepo
     link.send(&ChildMessage::Ended {
         gaps: gap_tracker.recorded_gaps(),
         last_error: shared.last_error.lock().expect("not poisoned").take(),
+        realtime_error: shared.realtime_error.lock().expect("not poisoned").take(),
         notes: std::mem::take(&mut *shared.notes.lock().expect("not poisoned")),
         cpu_us: cpu_at_start.map_or(0, |cpu_us| cpu_at_end.unwrap_or_else(process_cpu_us) - cpu_us),
         longest_pause,
