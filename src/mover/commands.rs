@@ -175,6 +175,10 @@ async fn detach(shared: &Shared) -> Result<()> {
     if let Ok(member) = shared.best_member() {
         let fence_count = shared.move_state().fences;
         fence::lift(shared, member, fence_count).await?;
+        // This fails if another cluster has sealed etcd, which must not prevent the end of this move.
+        if let Err(error) = fence::release_unused_lock(shared).await {
+            shared.mailbox.add_note(format!("etcd could not be checked for this cluster's seal lock: {error}"));
+        }
     }
     shared.leader.borrow_mut().is_paused = true;
     shared.yield_now().await;

@@ -115,9 +115,33 @@ async fn lock_seal(shared: &Shared, member: usize) -> Result<()> {
     Ok(())
 }
 
-/// Releases the seal lock. A lock that is left behind only stops the switch of another cluster, whose error names the role.
+/// Tries to release the seal lock. If that fails, `release_unused_lock` does it later.
 async fn unlock_seal(shared: &Shared, member: usize) {
     let _ = shared.call_within(member, rpc::ROLE_DELETE, &lock_role(shared), AUTH_TIMEOUT).await;
+}
+
+/// Releases the seal lock if this cluster holds it without a seal. The log records a seal only after the lock is taken, and its
+/// removal before the lock is released. A crash or a failed call at either point leaves such a lock.
+pub async fn release_unused_lock(shared: &Shared) -> Result<()> {
+    if shared.move_state().is_sealed {
+        return Ok(());
+    }
+    let member = shared.best_member()?;
+    let own_role = lock_role(shared);
+    let roles = shared.call_within(member, rpc::ROLE_LIST, &EmptyRequest {}, AUTH_TIMEOUT).await?.roles;
+    if !roles.contains(&own_role.name) {
+        return Ok(());
+    }
+
+    // A switch may be using the lock. This mover's switch holds `copy_lock`, and a successor's makes the command fail.
+    let _guard = shared.copy_lock.lock(shared).await;
+    shared.commit(&MoveOp::GetState).await?;
+    if shared.move_state().is_sealed {
+        return Ok(());
+    }
+
+    let result = shared.call_within(member, rpc::ROLE_DELETE, &own_role, AUTH_TIMEOUT).await;
+    Ok(result.map(drop).or_else(|error| error.ignore("not found"))?)
 }
 
 /// Creates the etcd users that `seal` needs to enable authentication. This step is slow, so it runs before writes are paused.

@@ -76,7 +76,7 @@ pub async fn run(shared: &Shared) {
     or(or(watch_task, lag_task), or(or(lease_task, compaction_task), or(user_task, reopen_source(shared)))).await;
 }
 
-/// Removes the fences and the seal that earlier switches have left on etcd.
+/// Removes the fences, the seal and the seal lock that earlier switches have left on etcd.
 pub async fn reopen_source(shared: &Shared) {
     let fence_task = shared.run_periodically("lifting the fence", ms(1000), async || {
         let last_finished_fence =
@@ -87,7 +87,8 @@ pub async fn reopen_source(shared: &Shared) {
         let _guard = shared.copy_lock.lock(shared).await;
         fence::unseal(shared).await
     });
-    or(fence_task, seal_task).await;
+    let lock_task = shared.run_periodically("releasing the seal lock", ms(1000), || fence::release_unused_lock(shared));
+    or(fence_task, or(seal_task, lock_task)).await;
 }
 
 /// The position of an event in etcd's history.
