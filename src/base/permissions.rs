@@ -5,7 +5,7 @@ use super::Identity;
 /// A permission that an operator grants to identities.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission {
-    /// Read the node's status, metrics and connections.
+    /// Read the node's status and metrics.
     View,
     /// Change the membership and transfer leadership.
     Operate,

@@ -11,8 +11,9 @@ pub enum OpenError {
     Disk(#[from] DiskFault),
 
     #[error(
-        "the superblock (the file `super`) is missing: this directory was never formatted; run `quorate format` for a new \
-         member, or pass the directory that holds this node's data"
+        "the superblock (the file `super`) is missing: this directory was never formatted; pass the directory that holds \
+         this node's data, or run `quorate format` to found a new cluster. If the cluster exists, run `quorate format --join` \
+         and `quorate member add`. If this member has lost its disk, run `quorate member remove` first"
     )]
     NotFormatted,
 
@@ -24,7 +25,7 @@ pub enum OpenError {
 
     #[error(
         "the superblock is all zeros: formatting was interrupted; this node has never voted, so empty the directory and run \
-         `quorate format` again"
+         `quorate format` again, with the same flags"
     )]
     FormatInterrupted,
 

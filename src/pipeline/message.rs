@@ -427,6 +427,10 @@ pub struct Status {
     pub halt_reason: Option<String>,
     /// This node was a member, and has been removed.
     pub removed: bool,
+    /// The members whose messages this node rejects, because their data directory is an old copy.
+    pub rolled_back_members: Vec<NodeId>,
+    /// The highest boot count that each member has presented to this node. The peer stage refuses connections with a lower one.
+    pub known_boots: Vec<(NodeId, BootCount)>,
     pub disk: DiskStatus,
     /// The values of `CheckpointCounters`.
     pub checkpoint_metrics: Vec<quorate_observe::Metric>,

@@ -155,6 +155,11 @@ impl Replica {
         self.incarnations.0.get(&node).map_or(Index(0), |state| state.acked_commit)
     }
 
+    /// The highest boot count that this incarnation has presented.
+    pub fn known_boot(&self, node: MemberId) -> BootCount {
+        self.incarnations.0.get(&node).map_or(BootCount(0), |state| state.boot)
+    }
+
     /// Whether all messages from `node` are rejected because of a rollback.
     pub fn rejects_messages_from(&self, node: MemberId) -> bool {
         self.incarnations.0.get(&node).is_some_and(|state| state.is_rejected)

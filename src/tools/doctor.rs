@@ -115,6 +115,13 @@ pub fn run(args: Args) -> Result<ExitCode> {
     check_credentials(&config, &mut report);
     match &fetch("/cluster") {
         Ok(text) => add_cluster_findings(&serde_json::from_str(text).unwrap_or_default(), &mut report),
+        Err(error) if error.is::<Denied>() => {
+            report.info(
+                "cluster",
+                "the node's certificate may not view the status: only the host was checked",
+                error.to_string(),
+            );
+        }
         Err(error) if running_node.is_some() => {
             report.warn("cluster", format!("the node does not report its status: {error}"), "See its log.");
         }
@@ -173,9 +180,18 @@ fn admin_endpoint(config: &Config) -> Option<AdminEndpoint> {
 /// The timeout for one request to the admin port.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The admin port's explanation of a missing permission.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Denied(String);
+
 fn fetch_page(endpoint: &AdminEndpoint, path: &str) -> Result<String> {
     match http::request(endpoint, "GET", path, REQUEST_TIMEOUT) {
         Ok((200, text)) => Ok(text),
+        Ok((403, text)) => {
+            let body: Value = serde_json::from_str(&text).unwrap_or_default();
+            Err(Denied(body["error"].as_str().unwrap_or(text.trim()).into()).into())
+        }
         Ok((code, text)) => bail!("{code} {}", text.trim()),
         Err(error) => bail!("{} does not respond: {error}", endpoint.address),
     }

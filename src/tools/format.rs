@@ -34,10 +34,9 @@ pub fn run(args: Args) -> Result<()> {
     println!("{}", config_file::ready_message(&config, cluster));
     println!("this is its incarnation {incarnation}");
     if args.join {
-        println!(
-            "start it, then send this to the leader's admin port: POST /member/{}?address=ADDRESS:PORT&incarnation={incarnation}",
-            config.node
-        );
+        let id = config.node;
+        println!("if node {id} has lost its disk and is still a member, run `quorate member remove {id}`");
+        println!("start the node, then run `quorate member add {id} HOST:PORT` and `quorate member promote {id}`");
     }
     Ok(())
 }

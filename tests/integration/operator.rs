@@ -2,6 +2,8 @@
 
 mod backups;
 mod diagnostics;
+mod guide;
+mod live_move;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;

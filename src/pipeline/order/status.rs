@@ -13,6 +13,8 @@ const SLOW_DISK_THRESHOLD: Nanos = Nanos(1_000_000_000);
 impl Order {
     pub fn status(&self, now: Nanos) -> Status {
         let log = self.replica.log();
+        let members = || log.config().members().iter().map(|member| member.member_id());
+        let rolled_back_members = members().filter(|member| self.replica.rejects_messages_from(*member));
         Status {
             node: self.replica.node_id(),
             cluster: self.replica.cluster(),
@@ -37,6 +39,8 @@ impl Order {
             election_deadlock: self.replica.election_deadlock().map(str::to_owned),
             halt_reason: self.halt_reason.clone(),
             removed: self.replica.is_removed(),
+            rolled_back_members: rolled_back_members.map(|member| member.id).collect(),
+            known_boots: members().map(|member| (member.id, self.replica.known_boot(member))).collect(),
             disk: self.disk_status(),
             checkpoint_metrics: self.volume().checkpoints.all().collect(),
             damaged_leaves: self.volume().damage().locations.clone(),

@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::json;
 use super::member_status::{MemberStatus, reports};
+use super::peer_client::PeerError;
 
 /// A certificate is reported once it expires within this many milliseconds.
 pub const EXPIRY_WARNING_MS: u64 = 14 * 86_400_000;
@@ -39,7 +40,16 @@ pub struct Finding {
 /// before `expiry_cutoff`, an RFC 3339 time, are reported.
 pub fn diagnose(members: &[MemberStatus], leader: Option<u64>, max_commit: u64, expiry_cutoff: &str) -> Vec<Finding> {
     let mut findings = Findings::default();
-    findings.check_quorum(members, leader);
+    match refused_node(members) {
+        Some(node) => findings.critical(
+            format!(
+                "The members ignore node {}, and refuse its queries: they do not know its data directory.",
+                node.id()
+            ),
+            format!("Ask another member for the status. If this node has lost its disk: {}", replacement_steps(node)),
+        ),
+        None => findings.check_quorum(members, leader),
+    }
     members.iter().for_each(|node| findings.check_member(node, max_commit, expiry_cutoff));
     findings.check_doors(members);
     let versions: BTreeSet<&str> = members.iter().filter_map(|node| node.status()?["version"].as_str()).collect();
@@ -52,6 +62,21 @@ pub fn diagnose(members: &[MemberStatus], leader: Option<u64>, max_commit: u64, 
     }
     findings.0.sort_by_key(|finding| finding.severity);
     findings.0
+}
+
+/// The queried node, if it has only its own report and a member has refused its query. It then knows nothing about the quorum.
+fn refused_node(members: &[MemberStatus]) -> Option<&MemberStatus> {
+    let is_refused = members.iter().any(|node| node.report.as_ref().is_err_and(PeerError::is_refusal));
+    let is_alone = reports(members).count() == 1;
+    members.iter().find(|node| node.report.is_ok()).filter(|_| is_refused && is_alone)
+}
+
+fn replacement_steps(node: &MemberStatus) -> String {
+    let (id, address) = (node.id(), &node.member.address);
+    format!(
+        "stop it, and run `quorate member remove {id}`. Move its data directory away, run `quorate format --join`, and start it. \
+         Then run `quorate member add {id} {address}` and `quorate member promote {id}`."
+    )
 }
 
 #[derive(Default)]
@@ -105,11 +130,19 @@ impl Findings {
                 margin => format!(" Writes continue as long as no more than {margin} of the others fail."),
             };
             let severity = if is_quorum_lost { Severity::Critical } else { Severity::Warning };
-            self.add(
-                severity,
-                format!("Node {} is unreachable: {error}.{impact}", node.id()),
-                format!("Start it, or check why {} is unreachable.", node.member.address),
-            );
+            let (id, address) = (node.id(), &node.member.address);
+            match error {
+                PeerError::NewDirectory | PeerError::OldCopy => self.add(
+                    severity,
+                    format!("The members ignore node {id}: {error}.{impact}"),
+                    to_sentence(&replacement_steps(node)),
+                ),
+                _ => self.add(
+                    severity,
+                    format!("Node {id} is unreachable: {error}.{impact}"),
+                    format!("Start it, or check why {address} is unreachable."),
+                ),
+            }
         }
     }
 

@@ -187,6 +187,7 @@ pub fn status_json(status: &Status, files: &FileStatus) -> serde_json::Value {
         json!({ "kind": kind, "file": file, "name": name, "expires_at": expires_at })
     });
     let plan: Vec<_> = status.config.plan.steps.iter().map(step_json).collect();
+    let known_boots = status.known_boots.iter().map(|(id, boot)| (id.to_string(), boot.0.into()));
 
     json!({
         "node": status.node.0,
@@ -210,6 +211,8 @@ pub fn status_json(status: &Status, files: &FileStatus) -> serde_json::Value {
         "election_deadlock": status.election_deadlock,
         "halted": status.halt_reason,
         "removed": status.removed,
+        "known_boot_counts": serde_json::Map::from_iter(known_boots),
+        "rolled_back_members": Vec::from_iter(status.rolled_back_members.iter().map(|id| id.0)),
         "disk": {
             "limit_bytes": status.disk.limit_bytes,
             "used_bytes": status.disk.used_bytes,

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::findings;
 use super::http::{self, FileStatus};
 use super::latencies::merge_histograms;
-use super::member_status::{MemberStatus, reports};
+use super::member_status::{MemberStatus, mark_ignored, reports};
 use super::node_client::NodeError;
 use super::peer_client::PEER_TIMEOUT;
 use super::{Backend, heatmap, json};
@@ -69,6 +69,7 @@ impl Backend {
             let member = Member::new(status.node, Default::default(), Role::Learner, "");
             statuses.push(MemberStatus { member, report: Ok(local_report) });
         }
+        mark_ignored(&mut statuses);
         let expiry_cutoff = date::format(clock::wall_ms() + findings::EXPIRY_WARNING_MS);
         Ok(cluster_json(status.node, &statuses, &expiry_cutoff))
     }

@@ -18,7 +18,8 @@ use crate::peer_query::{QueryTarget, query_peer};
 /// member that takes longer is shown as unreachable.
 pub const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The reason why a member did not respond to a query. The texts follow a mention of the member, so they refer to it as "it".
+/// The reason why a member has no usable response to a query. The texts follow a mention of the member, so they refer to it as
+/// "it".
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     #[error("its process does not run")]
@@ -27,8 +28,19 @@ pub enum PeerError {
     Closed,
     #[error("it does not respond in time")]
     TimedOut,
+    #[error("it runs with a new data directory")]
+    NewDirectory,
+    #[error("it runs with an old copy of its data directory")]
+    OldCopy,
     #[error(transparent)]
     Other(io::Error),
+}
+
+impl PeerError {
+    /// Whether the member has refused the query, because it does not know this node's data directory.
+    pub fn is_refusal(&self) -> bool {
+        matches!(self, PeerError::Other(error) if error.to_string().starts_with("it responds only to members"))
+    }
 }
 
 impl From<io::Error> for PeerError {
