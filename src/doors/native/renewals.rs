@@ -67,13 +67,14 @@ impl Session {
         let mut request = vec![lease_requests::RENEW];
         renewal.encode(&mut request);
         cx.request_lease(renewal.request_id, request);
-        self.pending_renewals.push(renewal);
+        self.confirmations.get_or_insert_default().renewals.push(renewal);
     }
 
     /// Removes and returns the pending renewal to which the result with this token belongs.
     pub(super) fn take_renewal(&mut self, token: u64) -> Option<Renewal> {
-        let index = self.pending_renewals.iter().position(|renewal| renewal.request_id == token)?;
-        Some(self.pending_renewals.swap_remove(index))
+        let renewals = &mut self.confirmations.as_mut()?.renewals;
+        let index = renewals.iter().position(|renewal| renewal.request_id == token)?;
+        Some(renewals.swap_remove(index))
     }
 
     pub(super) fn on_leader_reply(&mut self, cx: &mut Cx<'_>, renewal: Renewal, mut bytes: &[u8]) {
@@ -90,6 +91,6 @@ impl Session {
         }
 
         cx.write(&WriteHeader::new(RealmId::Kv, ops::RENEW), renewal.request_id, |payload| renewal.encode(payload));
-        self.pending_renewals.push(renewal);
+        self.confirmations.get_or_insert_default().renewals.push(renewal);
     }
 }

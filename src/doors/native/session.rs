@@ -36,9 +36,8 @@ pub struct Session {
     pub(super) leases: Vec<u64>,
     /// The request ids of the pending reads, other than single-key reads.
     pending_list_ids: Vec<u64>,
-    pub(super) pending_renewals: Vec<Renewal>,
-    /// The request id of the pending read that has asked for `wire::PROGRESS`.
-    progress_request_id: Option<u64>,
+    /// Allocated on first use, so that an idle connection stays small.
+    pub(super) confirmations: Option<Box<Confirmations>>,
 }
 
 /// The token of a precheck's read. A watch with the highest request id would get the same token, so `on_watch` rejects that id.
@@ -66,6 +65,14 @@ const LEASES_MAX: usize = 10_000;
 /// hold the request id, and bit 63 is `watch::TOKEN_BIT`.
 const CHECK_REVISION_BIT: u64 = 1 << 62;
 
+/// The pending requests that have asked for a confirmation.
+#[derive(Debug, Default)]
+pub(super) struct Confirmations {
+    pub renewals: Vec<Renewal>,
+    /// The request id of the pending read that has asked for `wire::PROGRESS`.
+    progress_request_id: Option<u64>,
+}
+
 impl Session {
     pub(super) fn new(remote_ip: IpAddr) -> Session {
         Session {
@@ -79,8 +86,7 @@ impl Session {
             watch_set: WatchSet::default(),
             leases: Vec::new(),
             pending_list_ids: Vec::new(),
-            pending_renewals: Vec::new(),
-            progress_request_id: None,
+            confirmations: None,
         }
     }
 
@@ -125,7 +131,7 @@ impl Session {
         }
         is_output_full
             || self.pending_list_ids.len() >= PENDING_LISTS_MAX
-            || self.pending_renewals.len() >= PENDING_RENEWALS_MAX
+            || self.confirmations.as_ref().is_some_and(|pending| pending.renewals.len() >= PENDING_RENEWALS_MAX)
     }
 
     fn on_frame(&mut self, door: &mut Native, cx: &mut Cx<'_>, header: &Header, body: &[u8]) -> Result<(), Rejection> {
@@ -204,8 +210,8 @@ impl Session {
     ) -> Result<(), Rejection> {
         let query = ops::Query::open(body).ok_or(ErrorCode::Malformed)?;
         let wants_progress = flags & wire::PROGRESS != 0 && matches!(query, ops::ArchivedQuery::Totals);
-        if wants_progress && self.progress_request_id.is_none() {
-            self.progress_request_id = Some(request_id);
+        if wants_progress && self.confirmations.get_or_insert_default().progress_request_id.is_none() {
+            self.confirmations.get_or_insert_default().progress_request_id = Some(request_id);
         } else if !matches!(query, ops::ArchivedQuery::Range(range) if range.end.is_empty()) {
             self.pending_list_ids.push(request_id);
         }
@@ -293,7 +299,8 @@ impl Session {
             return self.on_leader_reply(cx, renewal, reply.unwrap_or_default());
         }
         let request_id = token & (REQUEST_MAX - 1);
-        let wants_progress = self.progress_request_id.take_if(|id| *id == request_id).is_some();
+        let progress_request_id = self.confirmations.as_mut().map(|pending| &mut pending.progress_request_id);
+        let wants_progress = progress_request_id.and_then(|id| id.take_if(|id| *id == request_id)).is_some();
         if let Some(index) = self.pending_list_ids.iter().position(|id| *id == request_id) {
             self.pending_list_ids.swap_remove(index);
         }

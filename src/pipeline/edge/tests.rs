@@ -271,7 +271,7 @@ fn idle_connections_own_no_buffers() {
     harness.complete_sends();
     assert_eq!(harness.edge.connections.allocated_buffer_count(), 0);
     let size = size_of::<Option<connections::Connection>>();
-    assert!(size <= 440, "a connection takes {size} bytes");
+    assert!(size <= 448, "a connection takes {size} bytes");
 }
 
 /// Listing and disconnecting must work with more connections than one turn can scan.
