@@ -28,6 +28,7 @@ fn fault_free_world(seed: u64, voter_count: u8) -> World {
     swarm.net_options = NetOptions::default();
     swarm.restores_old_disk = false;
     swarm.loses_all_copies = false;
+    swarm.proposal_timeout = Nanos::MAX; // The tests wait for their writes, also across a restart of all members.
     swarm.fault_count = u64::MAX; // The fault phase then lasts its full ten seconds.
     World::from_swarm(seed, swarm, rng)
 }
