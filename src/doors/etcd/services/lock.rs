@@ -8,8 +8,8 @@
 //!
 //! 1. A call gets the lock only if it has written the key last. A call that finds the key therefore *claims* it by writing it again.
 //! 2. The deletion for a call takes effect only if that call has written the key last.
-//! 3. A call's key is deleted only if nobody held the lock with that key when the call wrote it. This is the case if the call has
-//!    created the key, or if an older key existed at its claim.
+//! 3. The door deletes a call's key only if the call created that key, or if an older key existed at the call's claim. In any other
+//!    case, an earlier call may hold the lock with that key.
 
 use quorate_door::{Consistency, Cx, Outcome, SessionAccess};
 use quorate_realms::kv::ops::{
