@@ -267,6 +267,11 @@ impl Maintainer {
         let has_same_definition =
             |tracker: &&mut CheckTracker| tracker.probe == check.probe && tracker.address == node.address;
         if let Some(tracker) = self.trackers.get_mut(key).filter(has_same_definition) {
+            // An alias has no next probe that would correct the catalog, so it must be evaluated again.
+            if tracker.plan.alias.is_some() && !tracker.agrees_with(check) {
+                self.aliases_index = 0;
+            }
+
             // The stored status can differ from the tracker's for two reasons: the scanned state may not include this server's
             // last write yet, or a client may have overwritten the status. A later scan tells the two cases apart.
             if !tracker.reconcile(check, scan.applied_writes) {

@@ -96,7 +96,11 @@ impl CheckTracker {
             check.status.clone_into(&mut self.status);
             check.output.clone_into(&mut self.output);
         }
-        (&self.status[..], &self.output[..]) == (check.status, check.output)
+        self.agrees_with(check)
+    }
+
+    pub fn agrees_with(&self, check: &Check<'_>) -> bool {
+        self.status == check.status && self.output == check.output
     }
 
     /// Records a probe's result. Returns the status and output to write, if any.

@@ -88,3 +88,26 @@ fn an_alias_check_follows_the_health_of_its_service() {
     wait_for_probes(&mut world, conn, 1);
     assert!(check_status(&mut world, conn, "a").1.contains("could not be found"));
 }
+
+#[test]
+fn an_alias_result_is_written_again_if_its_write_expires() {
+    let (mut world, conn) = setup();
+    let service_json = r#"{"Name":"web","Check":{"Name":"w","TTL":"60s","Status":"passing"}}"#;
+    call(&mut world, conn, "PUT /v1/agent/service/register", service_json);
+    register(&mut world, conn, r#"{"Name":"a","AliasService":"web"}"#);
+    wait_for_probes(&mut world, conn, 1);
+    call(&mut world, conn, "PUT /v1/agent/check/fail/service:web", "");
+
+    world.now.0 += SECOND / 2;
+    world.turn();
+    while world.log.is_empty() {
+        assert!(world.apply(), "the server writes the alias's result");
+        world.turn();
+    }
+    world.log[0].commands = quorate_realms::reject::expire_commands(&world.log[0].commands);
+    world.run_until_idle();
+    assert_eq!(check_status(&mut world, conn, "a").0, "passing");
+
+    wait_for_probes(&mut world, conn, 2);
+    assert_eq!(check_status(&mut world, conn, "a").0, "critical");
+}
