@@ -11,6 +11,8 @@ use anyhow::{Context, Result, bail, ensure};
 use quorate_base::{BootCount, Nanos, NodeId, Origin, Rng};
 use quorate_checker::{Operation, RegisterOp, Reply};
 
+use crate::stale_writes::StaleWrites;
+
 /// A request from a client to a node.
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
@@ -318,6 +320,7 @@ pub struct InFlight {
     pub commands: BTreeMap<u64, RequestRef>,
     pub reads: BTreeMap<u64, RequestRef>,
     pub next_tag: u64,
+    pub stale_writes: StaleWrites,
 }
 
 impl InFlight {

@@ -39,6 +39,7 @@ mod probes;
 pub mod run;
 mod service;
 mod sessions;
+mod stale_writes;
 pub mod stats;
 mod storage;
 mod targeted_faults;

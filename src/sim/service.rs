@@ -18,6 +18,22 @@ fn decode_replies(items: &[(u64, u32)], bytes: &[u8]) -> impl Iterator<Item = (u
 }
 
 impl World {
+    /// Notes which writes have become stale, after a turn of `node`.
+    pub(super) fn track_stale_writes(&mut self, node: NodeId, is_idle: bool) {
+        let machine = &mut self.machines[node];
+        let now = machine.clock.local(self.now);
+        let Some(process) = &mut machine.process else { return };
+        let has_leader = process.replica().leader().is_some();
+
+        for edge in &mut process.in_flight {
+            if has_leader {
+                edge.stale_writes.on_leader_known();
+            } else if is_idle {
+                edge.stale_writes.on_idle_without_leader(now, edge.next_sequence, self.swarm.proposal_timeout);
+            }
+        }
+    }
+
     /// Handles the responses that a node has sent to its virtual edges, which stand in for the edge stages (see `clients`).
     pub(super) fn collect_responses(&mut self, node: NodeId) {
         let now = self.now;
@@ -27,6 +43,7 @@ impl World {
         let mut completed_requests: Vec<(RequestRef, Option<Reply>)> = Vec::new();
         let mut lost_requests: Vec<RequestRef> = Vec::new();
         let mut unissued_sequence = None;
+        let mut stale_sequence = None;
         for (in_flight, channels) in process.in_flight.iter_mut().zip(&mut process.edges) {
             while let Some(message) = channels.from_apply.try_recv().or_else(|| channels.from_order.try_recv()) {
                 match message {
@@ -34,6 +51,9 @@ impl World {
                         for (sequence, reply) in decode_replies(&outcomes.items, &outcomes.replies) {
                             let is_unissued = sequence >= in_flight.next_sequence;
                             unissued_sequence = unissued_sequence.or(is_unissued.then_some(sequence));
+                            if matches!(reply, Some(Reply::Done { .. })) && in_flight.stale_writes.contains(sequence) {
+                                stale_sequence = Some(sequence);
+                            }
                             completed_requests
                                 .extend(in_flight.commands.remove(&sequence).map(|request| (request, reply)));
                         }
@@ -61,6 +81,9 @@ impl World {
         }
         if let Some(sequence) = unissued_sequence {
             return self.fail(format!("11: node {node} has an outcome for write {sequence}, which it never issued"));
+        }
+        if let Some(sequence) = stale_sequence {
+            return self.fail(format!("14: node {node} has applied write {sequence}, which had expired"));
         }
         for (request_ref, outcome) in completed_requests {
             if outcome == Some(Reply::Stale) && !self.clients.is_waiting_for(request_ref) {

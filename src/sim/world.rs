@@ -518,6 +518,7 @@ impl World {
         }
         self.check_admin_commands(node);
         self.check_sessions(node, has_sent_bytes);
+        self.track_stale_writes(node, !turn.has_more_work);
         self.collect_responses(node);
         self.fire_traps(node);
         if turn.has_more_work {
