@@ -48,3 +48,30 @@ pub unsafe fn dealloc(allocator: &impl GlobalAlloc, block: *mut u8, layout: Layo
         allocator.dealloc(block.sub(offset), outer_layout(layout).unwrap_unchecked());
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::alloc::System;
+
+    use super::*;
+
+    /// This file uses only the standard library, so it also compiles alone for Miri and for sanitizers.
+    #[test]
+    fn a_padded_block_is_aligned_and_can_be_filled() {
+        for align in [32, 512, 4096] {
+            let layout = Layout::from_size_align(PADDING_DIVISOR * align + 3, align).unwrap();
+            assert!(is_padded(layout));
+
+            // Blocks that live at the same time get different offsets.
+            let blocks: Vec<_> = (0..40).map(|_| alloc(&System, layout)).collect();
+            for block in blocks {
+                assert_eq!(block.addr() % align, 0);
+                // SAFETY: the block comes from `alloc` with this layout.
+                unsafe {
+                    block.write_bytes(0xff, layout.size());
+                    dealloc(&System, block, layout);
+                }
+            }
+        }
+    }
+}
