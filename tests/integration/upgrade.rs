@@ -8,9 +8,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Command;
 
+use quorate_client::{Compare, CompareOp, Node, Put, Step, Target, Txn};
 use quorate_realms::machine::{FEATURE_LEVEL, STORAGE_LEVEL, TEST_FEATURE_LEVEL};
+use testkit::etcd::EtcdClient;
 use testkit::writers::{WriterPool, audit};
-use testkit::{Cluster, path_str, wait_until};
+use testkit::{Cluster, path_str, put_op, wait_for, wait_until};
 
 const HELD_LEVEL_BUILD: &str = "QUORATE_NEW with a held level";
 
@@ -103,4 +105,55 @@ fn this_release_can_be_upgraded_to_a_later_one() {
     assert_level_raised(&mut cluster, &writers, TEST_FEATURE_LEVEL, "QUORATE_NEXT", "QUORATE_NEW");
     writers.while_paused(|| cluster.assert_equal_states());
     audit(&cluster.nodes(), &writers.finish());
+}
+
+/// Starts a cluster of the previous release, and upgrades only node 3.
+fn start_mixed_cluster() -> Cluster {
+    let cluster = Cluster::start_with(Command::new(binary_path("QUORATE_OLD")), &[]);
+    remove_renamed_keys(&cluster);
+
+    cluster.kill(&[3]);
+    cluster.restart_with(3, &["--program", path_str(&binary_path("QUORATE_NEW"))]);
+    cluster.await_ready(&[3]);
+    cluster
+}
+
+#[test]
+#[ignore = "manual: scripts/upgrade"]
+fn older_members_accept_the_entry_of_an_expired_write() {
+    let cluster = start_mixed_cluster();
+    wait_until("an older member leads", || {
+        cluster.transfer_to(1);
+        cluster.leader() == 1
+    });
+    let mut client = EtcdClient::connect(cluster.node(3).address("etcd"), None).unwrap();
+    wait_for("the first write", || client.put(b"key", b"first").ok());
+
+    cluster.kill(&[1, 2]);
+    client.grpc.timeout = "4S".into();
+    client.put(b"key", b"stale").unwrap_err();
+    cluster.restart_and_wait(&[1, 2]);
+
+    wait_for("a later write", || client.put(b"other", b"value").ok());
+    assert_eq!(wait_for("a read", || client.get(b"key").ok()), b"first");
+    cluster.assert_equal_states();
+}
+
+#[test]
+#[ignore = "manual: scripts/upgrade"]
+fn all_members_agree_on_a_compare_of_many_keys() {
+    let cluster = start_mixed_cluster();
+    let mut client = cluster.node(3).client();
+    let puts: Vec<_> = (0..5_000).map(|key| put_op(format!("many/{key}"), "")).collect();
+    wait_for("the keys are written", || client.batch(&puts).ok());
+
+    let compare =
+        Compare { key: b"many/".into(), end: b"many0".into(), op: CompareOp::Greater, target: Target::Version(0) };
+    let put = Step::Put(Put { key: b"compared".into(), ..Put::default() });
+    let txn = Txn { nodes: vec![Node { compares: vec![compare], then: vec![put], otherwise: vec![] }] };
+
+    // The outcome depends on the feature level, and must be the same on all members.
+    let outcome = client.txn(txn);
+    println!("at feature levels {:?}: {outcome:?}", feature_levels(&cluster));
+    cluster.assert_equal_states();
 }
