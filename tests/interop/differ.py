@@ -21,7 +21,7 @@ SESSIONS = 3
 NODES_PER_MULTI = 500
 NO_AUTH = -102
 WRITES = (jute.CREATE, jute.CREATE2, jute.CREATE_CONTAINER, jute.CREATE_TTL, jute.DELETE, jute.SET_DATA, jute.SET_ACL, jute.RECONFIG)
-ANSWERED_BY_EDGE = (jute.ADD_WATCH, jute.CHECK_WATCHES, jute.REMOVE_WATCHES, jute.WHO_AM_I)
+ANSWERED_BY_EDGE = (jute.PING, jute.ADD_WATCH, jute.CHECK_WATCHES, jute.REMOVE_WATCHES, jute.WHO_AM_I)
 
 # Intended differences, each with its reason. `allowed` below applies them.
 KNOWN = """
