@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Command;
 
-use quorate_client::{Compare, CompareOp, Node, Put, Step, Target, Txn};
+use quorate_client::{Compare, CompareOp, Error, Node, Put, Step, Target, Txn};
 use quorate_realms::machine::{FEATURE_LEVEL, STORAGE_LEVEL, TEST_FEATURE_LEVEL};
 use testkit::etcd::EtcdClient;
 use testkit::writers::{WriterPool, audit};
@@ -154,6 +154,7 @@ fn all_members_agree_on_a_compare_of_many_keys() {
 
     // The outcome depends on the feature level, and must be the same on all members.
     let outcome = client.txn(txn);
+    assert!(matches!(outcome, Ok(_) | Err(Error::Rejected(_))), "the transaction has no outcome: {outcome:?}");
     println!("at feature levels {:?}: {outcome:?}", feature_levels(&cluster));
     cluster.assert_equal_states();
 }
