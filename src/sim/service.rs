@@ -40,6 +40,7 @@ impl World {
         let machine = &mut self.machines[node];
         let boot = machine.boot;
         let Some(process) = &mut machine.process else { return };
+
         let mut completed_requests: Vec<(RequestRef, Option<Reply>)> = Vec::new();
         let mut lost_requests: Vec<RequestRef> = Vec::new();
         let mut unissued_sequence = None;
@@ -79,12 +80,14 @@ impl World {
                 }
             }
         }
+
         if let Some(sequence) = unissued_sequence {
             return self.fail(format!("11: node {node} has an outcome for write {sequence}, which it never issued"));
         }
         if let Some(sequence) = stale_sequence {
             return self.fail(format!("14: node {node} has applied write {sequence}, which had expired"));
         }
+
         for (request_ref, outcome) in completed_requests {
             if outcome == Some(Reply::Stale) && !self.clients.is_waiting_for(request_ref) {
                 continue; // An abandoned request was applied after the client's next request.
@@ -104,6 +107,7 @@ impl World {
                 self.schedule(think_time, Event::Client(request_ref.client));
             }
         }
+
         let member_nodes = self.machines.members();
         for request_ref in lost_requests {
             if self.clients.on_unknown_outcome(request_ref, &member_nodes) {

@@ -187,6 +187,7 @@ impl World {
             timeout: Nanos::from_millis(rng.between(200, 2_000)),
             retry_chance: if rng.chance(0.5) { rng.next_f64() } else { 0.0 },
         };
+
         let clients = Clients::new(rng.fork(), client_options, &nodes);
         let new_machine = |id| {
             let atlas = FaultAtlas::new(NodeId(id), voter_count, seed, swarm.wipeable_node);
@@ -195,6 +196,7 @@ impl World {
             Machine { should_run: id <= voter_count, ..Machine::new(NodeId(id), disk, Nanos(rng.below(1 << 40))) }
         };
         let machines = Machines((1..=voter_count + SPARE_MACHINES).map(new_machine).collect());
+
         let mut world = World {
             seed,
             now: Nanos(1),

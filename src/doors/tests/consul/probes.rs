@@ -72,13 +72,19 @@ fn a_status_set_by_a_client_lasts_until_the_next_probe() {
     }
 }
 
-#[test]
-fn an_alias_check_follows_the_health_of_its_service() {
+/// Registers the passing service `web`, and the check `a` as its alias.
+fn setup_alias() -> (World, ConnId) {
     let (mut world, conn) = setup();
     let service_json = r#"{"Name":"web","Check":{"Name":"w","TTL":"60s","Status":"passing"}}"#;
     call(&mut world, conn, "PUT /v1/agent/service/register", service_json);
     register(&mut world, conn, r#"{"Name":"a","AliasService":"web"}"#);
     wait_for_probes(&mut world, conn, 1);
+    (world, conn)
+}
+
+#[test]
+fn an_alias_check_follows_the_health_of_its_service() {
+    let (mut world, conn) = setup_alias();
     assert_eq!(check_status(&mut world, conn, "a"), ("passing".into(), "All checks passing.".into()));
     call(&mut world, conn, "PUT /v1/agent/check/fail/service:web?note=oh", "");
     wait_for_probes(&mut world, conn, 1);
@@ -91,11 +97,7 @@ fn an_alias_check_follows_the_health_of_its_service() {
 
 #[test]
 fn an_alias_result_is_written_again_if_its_write_expires() {
-    let (mut world, conn) = setup();
-    let service_json = r#"{"Name":"web","Check":{"Name":"w","TTL":"60s","Status":"passing"}}"#;
-    call(&mut world, conn, "PUT /v1/agent/service/register", service_json);
-    register(&mut world, conn, r#"{"Name":"a","AliasService":"web"}"#);
-    wait_for_probes(&mut world, conn, 1);
+    let (mut world, conn) = setup_alias();
     call(&mut world, conn, "PUT /v1/agent/check/fail/service:web", "");
 
     world.now.0 += SECOND / 2;
