@@ -51,8 +51,8 @@ fn main() -> Result<(), Error> {
     client.delete_range(Delete { key: b"fruit/".to_vec(), end: b"fruit0".to_vec(), flags: 0 })?;
     while let Some(changes) = client.next_changes(watch, Duration::from_millis(200))? {
         for change in &changes.changes {
-            let (key, value) =
-                (String::from_utf8_lossy(&change.current.key), String::from_utf8_lossy(&change.current.value));
+            let key = String::from_utf8_lossy(&change.current.key);
+            let value = String::from_utf8_lossy(&change.current.value);
             let previous = change.previous.as_ref().map(|kv| String::from_utf8_lossy(&kv.value).into_owned());
             let action = if change.deleted { "deleted" } else { "put" };
             println!("revision {}: {action} {key} {value} (before: {previous:?})", changes.revision);

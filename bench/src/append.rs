@@ -123,7 +123,9 @@ fn measure(
         ring.submitter().register_files(&[file.as_raw_fd()])?;
     }
     let mut latency_us = Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("3 digits");
-    let (start, cpu_before, mut offset) = (Instant::now(), cpu_time::process(), 0);
+    let start = Instant::now();
+    let cpu_before = cpu_time::process();
+    let mut offset = 0;
     let end = start + Duration::from_secs_f64(secs);
     let mut start_times = vec![start; depth as usize];
     let mut free_slots: Vec<u64> = (0..u64::from(depth)).collect();
@@ -167,7 +169,8 @@ const LINKED_WRITE_TOKEN: u64 = u64::MAX;
 
 fn push_write(ring: &mut IoUring, mode: SyncMode, slot: u64, file: &File, block: &Block, offset: u64) {
     let fd = types::Fd(file.as_raw_fd());
-    let (ptr, len) = (block.padded().as_ptr(), block.padded().len() as u32);
+    let ptr = block.padded().as_ptr();
+    let len = block.padded().len() as u32;
     let write_entry = match mode {
         SyncMode::Dsync => {
             opcode::Write::new(fd, ptr, len).offset(offset).rw_flags(libc::RWF_DSYNC).build().user_data(slot)

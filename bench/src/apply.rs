@@ -131,7 +131,9 @@ impl ApplyHarness<'_> {
         self.index += 1;
         let ctx =
             ApplyContext { index: Index(self.index), wall_ms: 0, ticks: Nanos(self.index), ..ApplyContext::default() };
-        let (mut rest, mut unprefetched_len, mut applied_count) = (body, body.len(), 0);
+        let mut rest = body;
+        let mut unprefetched_len = body.len();
+        let mut applied_count = 0;
         while !rest.is_empty() && applied_count < COMMANDS_PER_TURN {
             if self.args.prefetch && rest.len() <= unprefetched_len {
                 unprefetched_len = rest.len() - self.machine.prefetch(rest);

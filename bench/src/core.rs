@@ -135,9 +135,12 @@ pub fn run(args: Args) -> Result<()> {
         let id = NodeId(index as u8 + 1);
         let completed_count = Arc::new(AtomicU64::new(0));
         completed_counts.push(completed_count.clone());
-        let (stop_flag, membership) = (stop_flag.clone(), membership.clone());
+        let stop_flag = stop_flag.clone();
+        let membership = membership.clone();
         let path = args.data.join(format!("node-{id}"));
-        let (node_count, payload_bytes, in_flight) = (u64::from(args.nodes), args.bytes, args.in_flight);
+        let node_count = u64::from(args.nodes);
+        let payload_bytes = args.bytes;
+        let in_flight = args.in_flight;
         let outstanding_max = args.outstanding / node_count;
         threads.push(std::thread::spawn(move || {
             let dir = Arc::new(DataDir::open(&path).expect("data directory"));
@@ -178,13 +181,13 @@ pub fn run(args: Args) -> Result<()> {
         std::thread::sleep(Duration::from_millis(10));
     }
     std::thread::sleep(Duration::from_secs(1));
-    let (ops_before, cpu_before, start) = (total_completed(), cpu_time::process(), Instant::now());
+    let ops_before = total_completed();
+    let cpu_before = cpu_time::process();
+    let start = Instant::now();
     std::thread::sleep(Duration::from_secs(args.secs));
-    let (ops, cpu_secs, secs) = (
-        total_completed() - ops_before,
-        (cpu_time::process() - cpu_before).as_secs_f64(),
-        start.elapsed().as_secs_f64(),
-    );
+    let ops = total_completed() - ops_before;
+    let cpu_secs = (cpu_time::process() - cpu_before).as_secs_f64();
+    let secs = start.elapsed().as_secs_f64();
     stop_flag.store(true, Ordering::Relaxed);
     let mut batch_count = 0;
     for thread in threads {

@@ -29,7 +29,8 @@ pub struct Args {
 }
 
 fn create_device(number: u8) -> io::Result<File> {
-    let (file, name) = (File::options().read(true).write(true).open("/dev/net/tun")?, format!("delay{number}"));
+    let file = File::options().read(true).write(true).open("/dev/net/tun")?;
+    let name = format!("delay{number}");
     let mut request = [0u8; size_of::<libc::ifreq>()];
     request[..name.len()].copy_from_slice(name.as_bytes());
     request[libc::IFNAMSIZ..][..2].copy_from_slice(&((libc::IFF_TUN | libc::IFF_NO_PI) as u16).to_ne_bytes());
@@ -47,8 +48,10 @@ pub fn run(Args { hosts, delay_us, loss_percent }: Args) -> Result<()> {
     _ = std::fs::write("/proc/self/timerslack_ns", "1");
     let (sender, packets) = channel();
     for (seed, device) in (1..).zip(&devices) {
-        let (mut device, sender, mut rng, mut buf) =
-            (device.try_clone()?, sender.clone(), Rng::new(seed), vec![0; 1 << 16]);
+        let mut device = device.try_clone()?;
+        let sender = sender.clone();
+        let mut rng = Rng::new(seed);
+        let mut buf = vec![0; 1 << 16];
         thread::spawn(move || {
             while let Ok(len) = device.read(&mut buf) {
                 if buf[0] >> 4 == 4 && len > DESTINATION_OFFSET && !rng.chance(loss_percent / 100.0) {

@@ -160,7 +160,8 @@ fn take_frames(partial_frame: &mut Vec<u8>, bytes: &[u8], on_frames: impl FnOnce
 
 /// Returns the total length and the number of the complete frames at the start of `bytes`.
 fn scan_frames(bytes: &[u8]) -> (usize, u64) {
-    let (mut offset, mut count) = (0, 0);
+    let mut offset = 0;
+    let mut count = 0;
     while let Some(header) = bytes.get(offset..offset + HEADER_LEN) {
         let body_len = u32::from_le_bytes([header[0], header[1], header[2], header[3]]) as usize;
         if bytes.len() - offset < HEADER_LEN + body_len {

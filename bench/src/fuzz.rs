@@ -62,7 +62,9 @@ pub fn run(args: Args) -> Result<()> {
     }
     print_seed_on_panic();
     for target in targets {
-        let (start, mut round_count, mut accepted_count) = (Instant::now(), 0u64, 0u64);
+        let start = Instant::now();
+        let mut round_count = 0u64;
+        let mut accepted_count = 0u64;
         while round_count == 0 || start.elapsed() < Duration::from_secs_f64(args.secs) {
             for _ in 0..1000 {
                 // Each round has its own seed, so that it can be reproduced in isolation.
@@ -129,7 +131,8 @@ fn random_batch(rng: &mut Rng) -> Batch {
         builder.push(&vec![rng.next_u64() as u8; len], 1);
     }
     let chain = Chain(u128::from(rng.next_u64()));
-    let (epoch, index) = (Epoch(edge_case_u64(rng)), Index(edge_case_u64(rng)));
+    let epoch = Epoch(edge_case_u64(rng));
+    let index = Index(edge_case_u64(rng));
     builder.seal(
         ClusterId(7),
         epoch,

@@ -31,7 +31,8 @@ pub struct SealArgs {
 /// Calls `work` repeatedly for about `secs` seconds, and returns the throughput in bytes per second.
 fn measure_rate(secs: f64, bytes_per_call: usize, mut work: impl FnMut()) -> f64 {
     (0..50).for_each(|_| work());
-    let (start, mut call_count) = (Instant::now(), 0u64);
+    let start = Instant::now();
+    let mut call_count = 0u64;
     while start.elapsed() < Duration::from_secs_f64(secs) {
         (0..50).for_each(|_| work());
         call_count += 50;
@@ -46,7 +47,8 @@ pub fn seal(args: SealArgs) -> Result<()> {
     let record_count = args.batch / record.len();
     let batch_bytes = record_count * record.len();
     let data = vec![5u8; batch_bytes];
-    let (mut seal_rates, mut checksum_rates) = (Vec::new(), Vec::new());
+    let mut seal_rates = Vec::new();
+    let mut checksum_rates = Vec::new();
     for _ in 0..5 {
         let mut previous_chain = Chain(1);
         let mut index = Index(1);
@@ -66,7 +68,8 @@ pub fn seal(args: SealArgs) -> Result<()> {
     }
     seal_rates.sort_by(f64::total_cmp);
     checksum_rates.sort_by(f64::total_cmp);
-    let (seal_gb_per_s, crc_gb_per_s) = (seal_rates[2] / 1e9, checksum_rates[2] / 1e9);
+    let seal_gb_per_s = seal_rates[2] / 1e9;
+    let crc_gb_per_s = checksum_rates[2] / 1e9;
     println!(
         "batch of {batch_bytes} bytes, records of {} bytes (padded to {}), median of 5",
         args.record,
@@ -160,7 +163,9 @@ pub fn recover(args: RecoverArgs) -> Result<()> {
     let (store_output, mut from_store) = channel(64);
     let mut store = Store::new(opened_journal.log, store_input, store_output);
     let body = vec![3u8; args.batch.next_multiple_of(16) - journal::BATCH_HEADER_BYTES];
-    let (mut previous_chain, mut index, mut durable_index) = (Chain(0), Index(1), Index(0));
+    let mut previous_chain = Chain(0);
+    let mut index = Index(1);
+    let mut durable_index = Index(0);
     let batch_count = (args.mib << 20) / (body.len() + journal::BATCH_HEADER_BYTES).next_multiple_of(PAGE);
     while durable_index.0 < batch_count as u64 {
         while to_store.free_slots() > 1 && index.0 <= batch_count as u64 {

@@ -55,7 +55,8 @@ fn time_each(label: &str, count: u64, operation: impl FnMut(u64)) {
 }
 
 fn bench_table(args: &Args) {
-    let (key_count, value) = (args.keys, vec![7; args.value]);
+    let key_count = args.keys;
+    let value = vec![7; args.value];
     let mut table = Table::new();
     time_each("table: put, new, random keys", key_count, |index| _ = table.put(&key(index), &value));
     let mut rng = Rng::new(1);
@@ -76,7 +77,8 @@ fn bench_table(args: &Args) {
     println!("{:44} {max_us:8} us", "  the longest of them");
     drop(frozen_table);
     let mut encoder = SnapshotEncoder::new(Index(1), vec![(1, 0, table.freeze().into())]);
-    let (mut loader, mut chunks) = (Loader::new(Index(1)), Vec::new());
+    let mut loader = Loader::new(Index(1));
+    let mut chunks = Vec::new();
     time_total("snapshot: write, per record", key_count, || {
         loop {
             match encoder.advance(1_000) {
@@ -108,7 +110,9 @@ fn bench_puts(kv: &mut Kv, label: &str, value: &[u8], keys: impl Iterator<Item =
     let envelope = Envelope { realm: 1, kind: ops::WRITE, ..Envelope::default() };
     let ctx = ApplyContext { ticks: Nanos(1), ..ApplyContext::default() };
     let mut effects = Effects::new(wants_reply);
-    let (mut total_ns, mut count, mut max_us) = (0, 0u64, 0);
+    let mut total_ns = 0;
+    let mut count = 0u64;
+    let mut max_us = 0;
     let mut keys = keys.peekable();
     while keys.peek().is_some() {
         let batch: Vec<_> = keys.by_ref().take(1_000).map(|index| payload(index, value)).collect();
@@ -127,7 +131,8 @@ fn bench_puts(kv: &mut Kv, label: &str, value: &[u8], keys: impl Iterator<Item =
 }
 
 fn bench_kv(args: &Args) {
-    let (key_count, value) = (args.keys, vec![7; args.value]);
+    let key_count = args.keys;
+    let value = vec![7; args.value];
     let mut kv = Kv::new();
     let mut rng = Rng::new(2);
     bench_puts(&mut kv, "kv: apply put, new keys", &value, 0..key_count, true);

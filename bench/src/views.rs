@@ -80,7 +80,8 @@ pub fn run(args: Args) -> Result<()> {
 /// Returns the CPU time of a put in nanoseconds, without and with reads. The latter includes opening and closing the views.
 fn write(args: &Args, harness: &mut ApplyHarness<'_>, shared: &Shared) -> Result<[f64; 2]> {
     let apply::Args { puts, keys, batch, seed, .. } = args.writes;
-    let (mut rng, mut cpu_times) = (Rng::new(seed), [Duration::ZERO; 2]);
+    let mut rng = Rng::new(seed);
+    let mut cpu_times = [Duration::ZERO; 2];
     let pair_count = puts.div_ceil(2 * BATCHES_PER_PERIOD * batch);
     for has_reads in (0..pair_count).flat_map(|_| [false, true]) {
         let mut bodies = vec![Vec::new(); BATCHES_PER_PERIOD as usize];
@@ -114,10 +115,13 @@ fn write(args: &Args, harness: &mut ApplyHarness<'_>, shared: &Shared) -> Result
 fn read(args: &Args, shared: &Shared) -> f64 {
     let mut rng = Rng::new(!args.writes.seed);
     let keys = Vec::from_iter((0..args.group << 14).map(|_| apply::key_name(rng.below(args.writes.keys))));
-    let (mut groups, interval) =
-        (keys.chunks(args.group as usize).cycle(), Duration::from_secs(1) * args.group / args.rate);
-    let (mut last_view, mut response, mut arrival) = (Weak::new(), Vec::new(), Instant::now());
-    let (mut served_count, mut late_count) = (0, 0);
+    let mut groups = keys.chunks(args.group as usize).cycle();
+    let interval = Duration::from_secs(1) * args.group / args.rate;
+    let mut last_view = Weak::new();
+    let mut response = Vec::new();
+    let mut arrival = Instant::now();
+    let mut served_count = 0;
+    let mut late_count = 0;
     while !shared.is_done.load(Ordering::Relaxed) {
         let now = Instant::now();
         if !shared.is_reading.load(Ordering::Relaxed) {

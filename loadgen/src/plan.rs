@@ -177,7 +177,9 @@ impl Plan {
             if fault.fault.is_some() && plan.nodes.is_empty() {
                 bail!("--fault needs the pids from --cluster; otherwise use --fault-cmd");
             }
-            let (fault_kind, command, pause_secs) = (fault.fault, fault.fault_cmd.clone(), fault.pause_secs);
+            let fault_kind = fault.fault;
+            let command = fault.fault_cmd.clone();
+            let pause_secs = fault.pause_secs;
             plan.fault = Some(Fault { kind: fault_kind, at_secs, pause_secs, command });
         }
         let can_restart = fault.restart_cmd.is_some() || !target_args.nodes.is_empty();
@@ -216,7 +218,9 @@ impl Plan {
             args.keys = 1;
             args.reads = 100.0;
         }
-        let (mut job, mut fault_kind, mut writes) = (None, None, WriteKind::default());
+        let mut job = None;
+        let mut fault_kind = None;
+        let mut writes = WriteKind::default();
         match load_args.workload.as_deref().map(workload::find).transpose()?.map(|workload| workload.kind) {
             Some(WorkloadKind::LoadSpec(load)) => {
                 let load = load.scaled(load_args.scale);

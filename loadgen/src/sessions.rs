@@ -50,9 +50,11 @@ fn measure_idle(args: &IdleArgs, clients: &mut [Client]) -> Result<String> {
     let clock = Clock::start();
     let ping_period = args.timeout_ms as u64 * MILLI / 3;
     let time_between_pings = ping_period / clients.len() as u64;
-    let (mut ping_count, mut reply_count) = (0u64, 0u64);
+    let mut ping_count = 0u64;
+    let mut reply_count = 0u64;
     // Warm up until every session has pinged once.
-    let (window_start, window_end) = (ping_period, ping_period + args.secs * SECOND);
+    let window_start = ping_period;
+    let window_end = ping_period + args.secs * SECOND;
     let mut baseline = None;
     while clock.now() < window_end {
         let due_count = clock.now() / time_between_pings.max(1);

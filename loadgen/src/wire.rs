@@ -155,7 +155,8 @@ impl RequestSpec {
         out.extend_from_slice(self.prefix.as_bytes());
         let start = out.len();
         out.resize(start + self.key_digits, b'0');
-        let (mut rest, mut offset) = (key, out.len());
+        let mut rest = key;
+        let mut offset = out.len();
         while rest > 0 && offset > start {
             offset -= 1;
             out[offset] = b'0' + (rest % 10) as u8;

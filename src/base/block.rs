@@ -65,8 +65,10 @@ impl BlockMut {
 
     /// Appends `bytes`. This is a hot path for the log, so it zeroes only the unused tail of the new pages.
     pub fn extend(&mut self, bytes: &[u8]) {
-        let (start, end) = (self.len, self.len + bytes.len());
-        let (old_page_count, new_page_count) = (self.pages.len(), end.div_ceil(PAGE));
+        let start = self.len;
+        let end = self.len + bytes.len();
+        let old_page_count = self.pages.len();
+        let new_page_count = end.div_ceil(PAGE);
         self.pages.reserve(new_page_count - old_page_count);
         // SAFETY: the vector has capacity for `new_page_count` pages, which contain `start..end`. `bytes` cannot
         // overlap those pages. Every byte of the new pages is initialised, because `start` is at or before their
@@ -86,7 +88,8 @@ impl BlockMut {
     pub fn grow(&mut self, count: usize) -> usize {
         let start = self.len;
         self.len += count;
-        let (old_page_count, new_page_count) = (self.pages.len(), self.len.div_ceil(PAGE));
+        let old_page_count = self.pages.len();
+        let new_page_count = self.len.div_ceil(PAGE);
         self.pages.reserve(new_page_count - old_page_count);
         // SAFETY: the capacity was just reserved, and an all-zero page is valid. The safe `resize` would build a
         // temporary page and copy it.

@@ -153,7 +153,8 @@ impl MemberChange {
             });
         }
         let (&[kind, node], address) = bytes.split_first_chunk::<2>()?;
-        let (node, address) = (NodeId(node), std::str::from_utf8(address).ok()?.to_owned());
+        let node = NodeId(node);
+        let address = std::str::from_utf8(address).ok()?.to_owned();
         Some(match kind {
             0 | 1 | 3 if !Member::is_valid_address(&address) => return None,
             0 | 1 => MemberChange::Add { node, address, is_voter: kind == 0 },
@@ -172,7 +173,8 @@ mod tests {
 
     #[test]
     fn changes_and_outcomes_round_trip() {
-        let (node, address) = (NodeId(7), "10.0.0.7:2380".to_owned());
+        let node = NodeId(7);
+        let address = "10.0.0.7:2380".to_owned();
         for change in [
             MemberChange::Add { node, address: address.clone(), is_voter: true },
             MemberChange::Add { node, address: address.clone(), is_voter: false },

@@ -16,7 +16,8 @@ pub fn parse_duration(text: &str) -> Result<Nanos, InvalidDuration> {
 
 /// Like `parse_duration`, but accepts zero.
 pub fn parse_duration_or_zero(text: &str) -> Result<Nanos, InvalidDuration> {
-    let (mut rest, mut total_nanos) = (text, 0u64);
+    let mut rest = text;
+    let mut total_nanos = 0u64;
     if text == "0" {
         return Ok(Nanos(0));
     }

@@ -26,7 +26,8 @@ impl Identity {
 
     /// The subject's common name (CN), if it has one.
     pub fn common_name(&self) -> Option<String> {
-        let (mut parts, mut is_escaped) = (vec![String::new()], false);
+        let mut parts = vec![String::new()];
+        let mut is_escaped = false;
         for c in self.subject.chars() {
             match (std::mem::take(&mut is_escaped), c) {
                 (false, '\\') => is_escaped = true,

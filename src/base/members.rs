@@ -401,7 +401,8 @@ mod tests {
     fn another_incarnation_is_another_voter() {
         let three_voters = Membership::with_voters(3);
         let replacement = Member::new(NodeId(3), Incarnation(33), Role::Voter, "");
-        let (old_id, new_id) = (three_voters.members()[2].member_id(), replacement.member_id());
+        let old_id = three_voters.members()[2].member_id();
+        let new_id = replacement.member_id();
         assert!(three_voters.is_voter(old_id) && !three_voters.contains(new_id));
         let config_with_replacement = three_voters.with_member(replacement.clone());
         assert!(!config_with_replacement.can_follow(&three_voters), "a replacement is two changes");
@@ -447,7 +448,8 @@ mod tests {
         let config = Membership::with_voters(3);
         let key = Fingerprint([7; 16]);
         let config_with_key = config.with_member(Member { key: Some(key), ..config.members()[1].clone() });
-        let (keyless_bytes, bytes) = (encode(&config), encode(&config_with_key));
+        let keyless_bytes = encode(&config);
+        let bytes = encode(&config_with_key);
         assert_eq!((&bytes[..keyless_bytes.len()], bytes.len()), (&keyless_bytes[..], keyless_bytes.len() + 18));
         assert_eq!(Membership::decode(&mut &bytes[..]), Some(config_with_key.clone()));
         assert_eq!(Membership::decode(&mut &bytes[..bytes.len() - 1]), None);

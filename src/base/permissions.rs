@@ -105,7 +105,8 @@ mod tests {
     #[test]
     fn permission_applies_only_to_its_grantees() {
         let with_subject = |subject: &str| Identity { subject: subject.into(), ..Identity::default() };
-        let (ann, bob) = (with_subject("CN=ann,O=acme"), with_subject("CN=bob,O=acme"));
+        let ann = with_subject("CN=ann,O=acme");
+        let bob = with_subject("CN=bob,O=acme");
         let all_permissions = [Permission::View, Permission::Operate, Permission::ReadAll];
         let grants_of = |permissions: &Permissions, identity: Option<&Identity>| {
             all_permissions.map(|permission| permissions.allows(identity, permission))

@@ -87,7 +87,8 @@ impl<'a, S: Source> Cursor<'a, S> {
         }
         let Some(page) = self.path.last() else { return Ok(None) };
         let Element { key, value, is_bucket, .. } = self.current_element.clone();
-        let (key, value) = (&page.bytes[key], &page.bytes[value]);
+        let key = &page.bytes[key];
+        let value = &page.bytes[value];
         let result = if is_bucket { Err(InvalidRecord::Bucket) } else { decode(key, value) };
         result.map(Some).map_err(|reason| self.corruption(page.id, Corruption::Record(key.to_vec(), reason)))
     }
@@ -153,7 +154,8 @@ impl<'a, S: Source> Cursor<'a, S> {
     /// Reads and validates the page `id`, which the page `parent_id` refers to.
     fn load_page(&mut self, parent_id: u64, id: u64) -> Result<Page, Error> {
         let meta = self.database.meta();
-        let (page_count, page_size) = (meta.page_count, u64::from(meta.page_size));
+        let page_count = meta.page_count;
+        let page_size = u64::from(meta.page_size);
         if id < 2 || id >= page_count {
             return Err(self.corruption(parent_id, Corruption::ChildOutOfRange { id, page_count }));
         }

@@ -114,7 +114,8 @@ impl Meta {
             take_u32(&mut rest)?; // The flags.
             let root = take_u64(&mut rest)?;
             take_u64(&mut rest)?; // The root bucket's sequence.
-            let (freelist, page_count) = (take_u64(&mut rest)?, take_u64(&mut rest)?);
+            let freelist = take_u64(&mut rest)?;
+            let page_count = take_u64(&mut rest)?;
             Some(Meta { page_size, root, freelist, page_count, txid: take_u64(&mut rest)? })
         };
         let meta = decode_fields().ok_or(InvalidMeta::Missing)?;

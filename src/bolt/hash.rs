@@ -85,7 +85,8 @@ impl HashKv {
         change.put_value(&mut self.buf);
         let is_superseded = Some(revision) <= self.compact_revision && !is_newest;
         let flags = u32::from(change.is_deletion) * IS_DELETION + u32::from(is_superseded) * IS_SUPERSEDED;
-        let (value_crc, value_len_and_flags) = (crc32c(&self.buf), (self.buf.len() as u32) << FLAG_BITS | flags);
+        let value_crc = crc32c(&self.buf);
+        let value_len_and_flags = (self.buf.len() as u32) << FLAG_BITS | flags;
         self.summaries.push(Summary { key, value_crc, value_len_and_flags });
     }
 

@@ -64,7 +64,8 @@ impl<S: Source> Database<S> {
             let mut cursor = Cursor::new(self, &name, &value, page, visited_pages)?;
             while let Some(entry) = cursor.next()? {
                 if entry.is_bucket {
-                    let (name, value) = (entry.key.to_vec(), entry.value.to_vec());
+                    let name = entry.key.to_vec();
+                    let value = entry.value.to_vec();
                     bucket_queue.push_back((name, value, cursor.page_id()));
                 } else {
                     key_count += 1;
@@ -77,7 +78,8 @@ impl<S: Source> Database<S> {
 
     /// Returns a cursor over the root bucket, which lists the top-level buckets.
     pub fn root(&mut self) -> Result<Cursor<'_, S>, Error> {
-        let (value, visited_pages) = (self.root_value(), PageSet::new(self.meta.page_count));
+        let value = self.root_value();
+        let visited_pages = PageSet::new(self.meta.page_count);
         Cursor::new(self, ROOT_NAME, &value, 0, visited_pages)
     }
 
@@ -114,7 +116,8 @@ const ROOT_NAME: &[u8] = b"(root)";
 /// Returns the newest valid meta page. `length` is the file size without the checksum.
 fn newest_meta(source: &mut impl Source, length: u64) -> Result<Meta, Error> {
     let mut read = |page_offset: u64| {
-        let (offset, mut bytes) = (page_offset + HEADER_BYTES as u64, [0; META_BYTES]);
+        let offset = page_offset + HEADER_BYTES as u64;
+        let mut bytes = [0; META_BYTES];
         if offset + META_BYTES as u64 > length {
             return Ok(Err(InvalidMeta::Missing));
         }

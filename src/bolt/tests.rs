@@ -64,7 +64,8 @@ fn write_database(buckets: &[(String, Vec<Pair>)]) -> Vec<u8> {
         pairs.iter().for_each(|(key, value)| planner.put(key, value.len()));
     }
     let layout = planner.finish();
-    let (mut writer, mut file) = (Writer::new(layout), Vec::new());
+    let mut writer = Writer::new(layout);
+    let mut file = Vec::new();
     for (name, pairs) in buckets {
         writer.begin_bucket(name);
         for (key, value) in pairs {
@@ -107,7 +108,8 @@ fn hash_kv(database: &mut Database<&[u8]>, revision: Option<u64>) -> Result<(u32
         while entries.next_record(|key, value| meta.read_entry(key, value))?.is_some() {}
     }
     let compact_revision = meta.compact_revision();
-    let (mut latest_revisions, mut last_revision) = (LatestRevisions::default(), compact_revision.unwrap_or(0).max(1));
+    let mut latest_revisions = LatestRevisions::default();
+    let mut last_revision = compact_revision.unwrap_or(0).max(1);
     if let Some(mut changes) = database.bucket(KEY)? {
         while let Some(change) = changes.next_record(Change::decode)? {
             last_revision = last_revision.max(change.revision.main);
@@ -118,7 +120,8 @@ fn hash_kv(database: &mut Database<&[u8]>, revision: Option<u64>) -> Result<(u32
     }
     let revision = revision.unwrap_or(last_revision);
     // So little memory needs several passes.
-    let (mut hash, mut step) = (HashKv::new(compact_revision, revision, 1 << 10), crate::HashStep::NextPass);
+    let mut hash = HashKv::new(compact_revision, revision, 1 << 10);
+    let mut step = crate::HashStep::NextPass;
     loop {
         match (step, database.bucket(KEY)?) {
             (crate::HashStep::Done(crc), _) => return Ok((crc, revision, compact_revision)),

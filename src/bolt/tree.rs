@@ -29,7 +29,8 @@ impl PageWriter {
     /// Adds a page of `size_bytes` bytes, including its header, with `count` elements. Adds overflow pages if needed. `fill`
     /// appends the bytes after the header. Returns the page's id.
     pub fn add_page(&mut self, kind: u16, count: usize, size_bytes: usize, fill: impl FnOnce(&mut Vec<u8>)) -> u64 {
-        let (id, page_count) = (self.next_id, size_bytes.div_ceil(PAGE_BYTES));
+        let id = self.next_id;
+        let page_count = size_bytes.div_ceil(PAGE_BYTES);
         self.next_id += page_count as u64;
         if let Some(hasher) = &mut self.hasher {
             let start = self.out.len();
@@ -96,7 +97,8 @@ impl PageBuilder {
         let id = pages.add_page(kind, count, size_bytes, |out| {
             let mut position = ELEMENT_BYTES * count;
             for element in elements {
-                let (position_u32, key_len) = (position as u32, element.key_len as u32);
+                let position_u32 = position as u32;
+                let key_len = element.key_len as u32;
                 let words = match kind {
                     LEAF_PAGE => [element.flags, position_u32, key_len, element.value_len as u32],
                     _ => [position_u32, key_len, element.child as u32, (element.child >> 32) as u32],

@@ -92,7 +92,8 @@ impl Writer {
 
     /// Returns the remaining bytes of the file. After an error, the caller must discard all output.
     pub fn finish(mut self) -> Result<Vec<u8>, LayoutMismatch> {
-        let (planned_layout, written_layout) = (self.layout, self.buckets.finish());
+        let planned_layout = self.layout;
+        let written_layout = self.buckets.finish();
         if planned_layout != written_layout {
             return Err(LayoutMismatch { planned_layout, written_layout });
         }

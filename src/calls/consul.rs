@@ -109,7 +109,8 @@ mod tests {
 
     #[test]
     fn every_route_is_generated_and_every_placeholder_is_known() {
-        let (mut client, mut rng) = (ConsulClient::new(Account::default()), Rng::new(1));
+        let mut client = ConsulClient::new(Account::default());
+        let mut rng = Rng::new(1);
         let mut missing_names = client.call_names();
         for _ in 0..10_000 {
             let name = client.write_call(&mut rng, &Dictionary::default(), &mut Vec::new());

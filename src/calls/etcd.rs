@@ -62,7 +62,8 @@ pub fn layout_of(method: Method) -> &'static Schema {
 /// Returns a random message. `depth` is the number of messages that enclose it.
 fn nested_message(Schema { fields, oneof }: &Schema, depth: u32, rng: &mut Rng, dict: &Dictionary) -> Vec<u8> {
     let oneof_field = rng.between(*oneof.start(), *oneof.end());
-    let (mut out, mut key) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut key = Vec::new();
     for field in *fields {
         let count = match field.kind {
             Kind::Message(_) if depth >= DEPTH_MAX => 0,

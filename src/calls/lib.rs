@@ -67,14 +67,15 @@ impl Dictionary {
     pub fn list<T>(&self, rng: &mut Rng, max_len: u64, mut generate: impl FnMut(&mut Rng, &Dictionary) -> T) -> Vec<T> {
         // Fork the random number generator, so that later random values do not depend on the length of this list.
         let mut rng = rng.fork();
-        let (count, is_long) = (rng.between(0, max_len), rng.chance(0.5));
+        let count = rng.between(0, max_len);
+        let is_long = rng.chance(0.5);
         let is_long = self.list_group.map_or(is_long, |group| rng.clone().fork().below(LIST_GROUPS) == group);
         if !is_long || self.width == 0 {
             return (0..count).map(|_| generate(&mut rng, self)).collect();
         }
         let last_rng = (count > 1).then(|| rng.fork());
-        let (mut last_rng, mut dict) =
-            (self.last_element_seed.map(Rng::new).or(last_rng), Dictionary { width: 0, ..self.clone() });
+        let mut last_rng = self.last_element_seed.map(Rng::new).or(last_rng);
+        let mut dict = Dictionary { width: 0, ..self.clone() };
         let generate_element = |index| {
             let mut rng = last_rng.take_if(|_| index + 1 == self.width).unwrap_or_else(|| rng.clone());
             let element = generate(&mut rng, &dict);

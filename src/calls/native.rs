@@ -217,7 +217,8 @@ fn random_range(rng: &mut Rng, dict: &Dictionary) -> Range {
         Sort::Value => Sort::Value,
     };
     let [revision, limit, min_mod, max_mod, min_create, max_create] = [(); 6].map(|()| random_optional(rng, dict));
-    let (limit, flags) = (limit as u32, random_flags(rng));
+    let limit = limit as u32;
+    let flags = random_flags(rng);
     Range { key, end, revision, limit, flags, sort, min_mod, max_mod, min_create, max_create }
 }
 

@@ -70,7 +70,8 @@ impl RandomClient for ZkClient {
     fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError> {
         decoded.extend_from_slice(bytes);
         self.input.extend_from_slice(bytes);
-        let (mut frames, mut unparsed_bytes) = (Reader::new(&self.input), self.input.len());
+        let mut frames = Reader::new(&self.input);
+        let mut unparsed_bytes = self.input.len();
         while let Ok(Some(frame)) = frames.bytes() {
             unparsed_bytes = frames.rest().len();
             let mut header = Reader::new(frame);

@@ -75,7 +75,8 @@ pub fn check_revision_order(history: &[Operation]) -> Result<(), Box<CheckError>
     let mut ops_by_end = completed_ops.clone();
     ops_by_end.sort_by_key(|(op, _)| op.end);
     completed_ops.sort_by_key(|(op, _)| op.start);
-    let (mut ops_by_end, mut newest_op) = (ops_by_end.into_iter().peekable(), None::<(&Operation, Reply)>);
+    let mut ops_by_end = ops_by_end.into_iter().peekable();
+    let mut newest_op = None::<(&Operation, Reply)>;
     for &(op, reply) in &completed_ops {
         while let Some((earlier_op, earlier_reply)) =
             ops_by_end.next_if(|(earlier_op, _)| earlier_op.end < Some(op.start))

@@ -96,7 +96,9 @@ fn search(register: u32, ops: &[Operation], states_max: usize) -> Result<(), Box
     // register's value.
     let mut visited_states: HashSet<(usize, Vec<u64>, u64)> = HashSet::new();
     let mut path: Vec<Choice> = Vec::new();
-    let (mut value, mut first_candidate, mut max_placed_count) = (0, 0, 0);
+    let mut value = 0;
+    let mut first_candidate = 0;
+    let mut max_placed_count = 0;
     let mut next_ops: Vec<usize> = Vec::new();
     // Operations with an unknown outcome need not be placed at all.
     let required_count = ops.iter().filter(|op| op.end.is_some()).count();

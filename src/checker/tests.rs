@@ -115,7 +115,9 @@ fn the_search_agrees_with_trying_all_orders() {
 /// Both checks reject a correct history after one of its reads has been made stale.
 #[test]
 fn stale_reads_are_rejected() {
-    let (mut search_rejections, mut revision_rejections, mut attempts) = (0, 0, 0);
+    let mut search_rejections = 0;
+    let mut revision_rejections = 0;
+    let mut attempts = 0;
     for seed in 0..200 {
         let mut history = valid_history(seed, 150);
         let mut rng = Rng::new(seed ^ 0xbad);

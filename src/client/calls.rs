@@ -145,7 +145,8 @@ pub(crate) trait Calls {
     }
 
     async fn leases(&mut self) -> Result<Vec<u64>, Error> {
-        let (mut ids, mut after) = (Vec::new(), Some(0));
+        let mut ids = Vec::new();
+        let mut after = Some(0);
         while let Some(lease) = after {
             let bytes = self.query(Query::Leases { after: lease }).await?;
             let (page, next) = responses::parse_leases(&responses::parse_single(&bytes)?)?;

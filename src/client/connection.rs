@@ -226,7 +226,8 @@ impl Connection {
             }
             _ if unparsed.start == 0 => FLUSH_BYTES,
             _ => {
-                (self.parsed_bytes, self.received_bytes) = (0, unparsed.len());
+                self.parsed_bytes = 0;
+                self.received_bytes = unparsed.len();
                 self.input.copy_within(unparsed, 0);
                 FLUSH_BYTES
             }

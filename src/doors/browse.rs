@@ -81,7 +81,8 @@ impl Browser {
             && !machine.is_partially_applied()
         {
             let catalog = machine.catalog_view(&[realms::catalog::QUERY_STATE]);
-            let (tree, ephemerals) = (Arc::new(machine.tree().admin_view()), self.scanner.take());
+            let tree = Arc::new(machine.tree().admin_view());
+            let ephemerals = self.scanner.take();
             let view = StateView { tree, keys: machine.kv().read_view(), catalog, ephemerals };
             *latest_view = (last_request_id, Some(view));
         }

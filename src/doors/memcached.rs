@@ -183,7 +183,9 @@ mod tests {
 
         let mut doors = Doors { memcached: Some(Memcached), ..Doors::default() };
         let mut pending = PendingRequests::new(Origin::new(NodeId(1), 0, BootCount(1)), Default::default());
-        let (conn, mut link, mut machine) = (ConnId { slot: 0, generation: 1 }, Link::default(), Machine::new());
+        let conn = ConnId { slot: 0, generation: 1 };
+        let mut link = Link::default();
+        let mut machine = Machine::new();
         let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);
         let session = &mut doors.open(&mut cx, LISTENER, address, None).unwrap();
         assert_eq!(doors.on_bytes(session, &mut cx, b"set a 0 0 5\r\nhel").bytes, 0, "the value is incomplete");

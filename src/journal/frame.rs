@@ -181,7 +181,8 @@ impl Frame {
         entries.chunks_exact(ENTRY_BYTES).filter_map(|entry| {
             let u32_at = |offset: usize| u32::from_le_bytes(entry[offset..offset + 4].try_into().unwrap());
             let header = BatchHeader::decode(entry).ok()?;
-            let (file, slot) = (u32_at(BATCH_HEADER_BYTES), u32_at(BATCH_HEADER_BYTES + 4));
+            let file = u32_at(BATCH_HEADER_BYTES);
+            let slot = u32_at(BATCH_HEADER_BYTES + 4);
             Some((header, BatchLocation { file, slot, page: u32_at(BATCH_HEADER_BYTES + 8) }))
         })
     }

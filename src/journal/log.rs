@@ -171,7 +171,8 @@ impl Log {
     }
 
     pub fn set_superblock(&mut self, superblock: Superblock) {
-        let (old, new) = (&self.superblock, &superblock);
+        let old = &self.superblock;
+        let new = &superblock;
         assert_eq!(new.generation, old.generation + 1, "a generation of the superblock was skipped");
         assert!(new.era >= old.era, "the era fell from {} to {}", old.era, new.era);
         assert!(new.file_count >= self.file_count, "the superblock forgets segment files");
@@ -201,7 +202,8 @@ impl Log {
     /// Like `locate_present`, but also returns a damaged batch whose header and location are known.
     pub fn locate(&self, index: Index) -> Option<(BatchHeader, u32, u32)> {
         let entry = self.entry(index)?;
-        let (header, location) = (entry.slot.header?, entry.location?);
+        let header = entry.slot.header?;
+        let location = entry.location?;
         Some((header, location.file, location.page))
     }
 
@@ -288,7 +290,8 @@ impl Log {
         if let Some(prev) = self.entries.back().map_or(Some(self.start.chain), |entry| Some(entry.slot.header?.chain)) {
             assert_eq!(prev, header.prev, "batch {} does not continue this log", header.index);
         }
-        let (mut writes, is_closed) = (Vec::with_capacity(3), std::mem::take(&mut self.is_segment_closed));
+        let mut writes = Vec::with_capacity(3);
+        let is_closed = std::mem::take(&mut self.is_segment_closed);
         let location = match self.next_location(header.index, header.length).filter(|_| !is_closed) {
             Some(location) => location,
             None => {

@@ -157,13 +157,17 @@ impl Root {
     /// Maps `len` bytes at `position` in the checkpoint's stream to disk reads. Returns `None` if the range overlaps an extent
     /// that this root does not list.
     pub fn plan_reads(&self, mut position: u64, len: usize) -> Option<Vec<AlignedRead>> {
-        let (extent_bytes, end, mut reads) = (self.extent_bytes, position + len as u64, Vec::new());
+        let extent_bytes = self.extent_bytes;
+        let end = position + len as u64;
+        let mut reads = Vec::new();
         while position < end {
-            let (extent, extent_offset) = (self.extent(position / extent_bytes)?, position % extent_bytes);
+            let extent = self.extent(position / extent_bytes)?;
+            let extent_offset = position % extent_bytes;
             let len = (extent_bytes - extent_offset).min(end - position) as usize;
             let (file, start) = locate(extent.slot, extent_bytes);
             let skip = extent_offset as usize % PAGE;
-            let (offset, aligned_len) = (start + extent_offset - skip as u64, (skip + len).next_multiple_of(PAGE));
+            let offset = start + extent_offset - skip as u64;
+            let aligned_len = (skip + len).next_multiple_of(PAGE);
             reads.push(AlignedRead { file, offset, aligned_len, skip, len });
             position += len as u64;
         }

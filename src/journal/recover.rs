@@ -176,7 +176,8 @@ fn plan_recovery(
     let params = superblock.params(params);
     params.validate().map_err(OpenError::InvalidParams)?;
     for file_number in 0..superblock.file_count {
-        let (file, expected) = (File::Segment(file_number), params.segment_bytes);
+        let file = File::Segment(file_number);
+        let expected = params.segment_bytes;
         match file_length(file) {
             None => return Err(OpenError::Missing { file }),
             Some(actual) if actual < expected => return Err(OpenError::Truncated { file, actual, expected }),
@@ -228,7 +229,8 @@ fn plan_recovery(
 }
 
 fn check_owner(superblock: &Superblock, owner: ExpectedOwner) -> Result<(), OpenError> {
-    let (file, offset) = (File::Superblock, 0);
+    let file = File::Superblock;
+    let offset = 0;
     match owner {
         ExpectedOwner { cluster: Some(expected), .. } if expected != superblock.cluster => {
             Err(OpenError::WrongCluster { file, offset, found: superblock.cluster, expected })
@@ -352,7 +354,8 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
                 }
                 if is_sole_voter && !is_in_snapshot {
                     let location = record.map_or(BatchLocation { file: 0, slot: 0, page: 0 }, |record| record.location);
-                    let (file, offset) = (File::Segment(location.file), location.body_offset());
+                    let file = File::Segment(location.file);
+                    let offset = location.body_offset();
                     return Err(OpenError::BatchLost { index, file, offset });
                 }
                 let header = record.map(|record| record.header);
@@ -394,7 +397,8 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
     /// Reads and verifies the batch at `location`, and returns its header. Returns `None` if the batch is damaged or belongs to
     /// another cluster, or if the location's slot is not the slot for `index`.
     fn verify_body(&mut self, index: Index, location: BatchLocation) -> Option<BatchHeader> {
-        let (file, end) = (File::Segment(location.file), self.params.segment_pages());
+        let file = File::Segment(location.file);
+        let end = self.params.segment_pages();
         let file_scan = self.scan.files.iter().find(|file_scan| file_scan.file == location.file)?;
         let slot_matches =
             file_scan.sequence == 0 || file_scan.first_index.0 + u64::from(location.slot - STATE_SLOTS) == index.0;
@@ -510,11 +514,13 @@ impl Log {
     /// present. The call blocks, so it is meant for the replay before the event loop starts.
     pub fn read(&self, disk: &mut impl BlockingDisk, from: Index, max_bytes: usize) -> Result<Vec<Batch>, DiskFault> {
         let mut batches: Vec<Batch> = Vec::new();
-        let (mut index, mut total_bytes) = (from, 0);
+        let mut index = from;
+        let mut total_bytes = 0;
         while total_bytes < max_bytes
             && let Some((header, file, page)) = self.locate_present(index)
         {
-            let (file, offset) = (File::Segment(file), u64::from(page) * PAGE as u64);
+            let file = File::Segment(file);
+            let offset = u64::from(page) * PAGE as u64;
             let mut block = BlockMut::zeroed(page_count(header.length) as usize * PAGE);
             disk.read(file, offset, block.bytes_mut())?;
             let batch = Batch::from_block(Block::from_slice(&block.bytes()[..header.length as usize]));

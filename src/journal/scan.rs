@@ -191,7 +191,8 @@ impl HeaderZone {
     /// Whether the first frames of this segment locate a batch in `other`, in a slot that the scan of `other` has not read.
     fn references_unread_slot_of(&self, other: &HeaderZone) -> bool {
         let mut headers = self.frames.iter().take(HEADERS_MAX).flat_map(|(_, headers)| headers);
-        let (file, first_index) = (other.scan.file, other.scan.first_index.0);
+        let file = other.scan.file;
+        let first_index = other.scan.first_index.0;
         headers.any(|(header, location)| {
             location.file == file
                 && location.slot >= other.end_slot
@@ -233,7 +234,8 @@ fn read_frames<M: BlockingDisk>(
             }
         };
         if frame.cluster != superblock.cluster {
-            let (found, expected) = (frame.cluster, superblock.cluster);
+            let found = frame.cluster;
+            let expected = superblock.cluster;
             return Err(OpenError::WrongCluster { file: segment, offset, found, expected });
         }
         if frame.node != superblock.node {

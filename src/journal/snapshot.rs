@@ -188,7 +188,8 @@ pub fn write(
     }
     let data_hash = hasher.digest();
     let seal = self::encode_seal(&base);
-    let (seal_length, seal_hash) = (seal.len() as u64, checksum::hash128(&seal));
+    let seal_length = seal.len() as u64;
+    let seal_hash = checksum::hash128(&seal);
     let trailer =
         Trailer { cluster, index: base.index, length, seal_length, data_hash, seal_hash, build: Build::current() };
     disk.write(file, trailer.seal_offset(), &seal)?;
@@ -217,7 +218,8 @@ fn read_trailer(disk: &mut impl BlockingDisk, cluster: ClusterId, file: File) ->
         Ok(Some(trailer)) => trailer,
         Ok(None) => return Err(SnapshotFileError::Unsealed(file)),
         Err((found, written_by)) => {
-            let (supported, current_build) = (VERSION, Build::current());
+            let supported = VERSION;
+            let current_build = Build::current();
             return Err(SnapshotFileError::UnsupportedVersion { file, found, supported, written_by, current_build });
         }
     };

@@ -225,7 +225,8 @@ impl Superblock {
 
     /// Returns the next generation with the same contents, for the caller to modify and write.
     pub fn successor(&self) -> Superblock {
-        let (generation, parent_hash) = (self.generation + 1, self.hash());
+        let generation = self.generation + 1;
+        let parent_hash = self.hash();
         Superblock { generation, parent_hash, build: Build::current(), ..self.clone() }
     }
 
@@ -528,7 +529,8 @@ mod tests {
             |disk: &mut TestDisk, offset: u64| disk.files.get_mut(&File::Superblock).unwrap()[offset as usize] = 0;
         let open = |disk: &mut TestDisk| crate::open(disk, &Params::tiny(), Default::default(), 1);
         for (write_count, damaged_copy) in (0..3).flat_map(|count| (0..4).map(move |copy| (count, copy))) {
-            let (disk, member) = (&mut TestDisk::default(), MemberId { id: NodeId(1), incarnation: Incarnation(1) });
+            let disk = &mut TestDisk::default();
+            let member = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
             crate::format(disk, ClusterId(1), member, Membership::default(), BootCount(1), &Params::tiny()).unwrap();
             let last_copy = open(disk).unwrap().log.superblock().target_copies()[1];
             damage(disk, Superblock::offset(last_copy));

@@ -34,7 +34,9 @@ pub async fn measure(shared: &Shared, member: usize) -> Result<String> {
 }
 
 async fn send_probes(shared: &Shared, member: usize, completed_count: &mut u64) -> Result<()> {
-    let (probe, token, mut calls) = (ReplayRequest::probe(), shared.token.borrow().clone(), VecDeque::<Call>::new());
+    let probe = ReplayRequest::probe();
+    let token = shared.token.borrow().clone();
+    let mut calls = VecDeque::<Call>::new();
     let spec = CallSpec { path: probe.path, messages: &[&probe.request], token: &token, timeout: Some(CALL_TIMEOUT) };
     loop {
         let echo = shared.start_call(member, &ECHO);

@@ -70,7 +70,8 @@ async fn check(shared: &Shared, command: MoveCommand) -> Result<u64> {
     let is_thorough = command == MoveCommand::Check;
     let servers = &shared.config.servers;
     join_all((0..servers.len()).map(|member| shared.refresh_status(member))).await;
-    let (mut problems, mut statuses) = (Vec::new(), Vec::<(usize, MemberStatus)>::new());
+    let mut problems = Vec::new();
+    let mut statuses = Vec::<(usize, MemberStatus)>::new();
     for (index, member) in shared.members.borrow().iter().enumerate() {
         match &member.status {
             Ok(status) => statuses.push((index, status.clone())),
@@ -88,9 +89,11 @@ async fn check(shared: &Shared, command: MoveCommand) -> Result<u64> {
     if is_thorough && expected_id != 0 && cluster_id != expected_id {
         return Err(Error::OtherCluster { cluster_id, expected_id });
     }
-    let (revision, mut hashes) = (shared.source_revision(first_voter).await?, Vec::new());
+    let revision = shared.source_revision(first_voter).await?;
+    let mut hashes = Vec::new();
     for (member, status) in voters() {
-        let (url, MemberStatus { id, version, db_size, .. }) = (servers[*member].url(), status);
+        let url = servers[*member].url();
+        let MemberStatus { id, version, db_size, .. } = status;
         if status.is_too_old() {
             let advice = "upgrade it to 3.5 or later, or use `quorate import etcd`";
             problems.push(format!("{url} runs etcd {version}: {advice}"));
@@ -135,7 +138,8 @@ async fn check(shared: &Shared, command: MoveCommand) -> Result<u64> {
     }
     problems.extend(monitor::alarm(shared).filter(|alarm| is_thorough && !report::alarms(shared).contains(alarm)));
     problems.extend(report::alarms(shared));
-    let (applied_state, state) = (shared.applied(), shared.move_state());
+    let applied_state = shared.applied();
+    let state = shared.move_state();
     if state.phase == Phase::None
         && (applied_state.revision > 1 || applied_state.leases > 0 || applied_state.auth_revision > 1)
     {

@@ -71,7 +71,8 @@ pub async fn dry_run(shared: &Shared, member: usize) -> Result<u64> {
 
 /// Lifts the fences with numbers up to `last_finished_fence`, and records any alarms that the mover did not raise.
 pub async fn lift(shared: &Shared, member: usize, last_finished_fence: u64) -> Result<()> {
-    let (response, mut foreign_alarms) = (call_alarm(shared, member, AlarmAction::Get, 0).await?, Vec::new());
+    let response = call_alarm(shared, member, AlarmAction::Get, 0).await?;
+    let mut foreign_alarms = Vec::new();
     for AlarmMember { member_id: id, alarm } in response.alarms {
         let is_corrupt = alarm == AlarmType::Corrupt as i32;
         match id.checked_sub(fence_id(shared, 0)).filter(|_| is_corrupt) {

@@ -42,7 +42,8 @@ pub async fn run(shared: &Shared) {
     });
     let lag_task = shared.run_periodically("reading etcd's revision", ms(200), || measure_lag(shared));
     let lease_task = shared.run_periodically("copying leases", ms(1000), async || {
-        let (member, start) = (shared.best_member()?, shared.now());
+        let member = shared.best_member()?;
+        let start = shared.now();
         let guard = shared.copy_lock.lock(shared).await;
         leases::copy(shared, member).await?;
         drop(guard);
@@ -117,7 +118,8 @@ async fn watch(shared: &Shared, member: usize, feed: Option<Feed>) -> Result<()>
     shared.leader.borrow_mut().resume_revision = revision + u64::from(applied_changes > 0);
     let mut last_proposed_revision = revision;
     let mut next_position = Position { revision: revision + 1, index: 0 };
-    let (mut batcher, mut complete_revision) = (ChangeBatcher::default(), revision);
+    let mut batcher = ChangeBatcher::default();
+    let mut complete_revision = revision;
     // Where the last proposed command ends: the last complete revision, and the number of changes that it has of the next
     // revision.
     let mut proposed_end = (revision, applied_changes);
@@ -130,7 +132,8 @@ async fn watch(shared: &Shared, member: usize, feed: Option<Feed>) -> Result<()>
             batcher.wait_for_pending(0).await?;
             std::future::pending().await
         };
-        let (response, call) = (or(feed.next(shared), proposal_failure).await?, &feed.call);
+        let response = or(feed.next(shared), proposal_failure).await?;
+        let call = &feed.call;
         if response.compact_revision != 0 {
             let revision = complete_revision + 1;
             tracing::warn!("move: etcd has compacted revision {revision} before it was copied, so it is loaded again");
@@ -186,7 +189,8 @@ async fn detect_stall(shared: &Shared, member: usize) -> Result<()> {
     let copy_position = || (shared.applied().revision, shared.applied().move_state.partial_changes);
     let stall = async {
         loop {
-            let (old_position, start) = (copy_position(), shared.now());
+            let old_position = copy_position();
+            let start = shared.now();
             shared.sleep(STALL_TIMEOUT).await;
             if copy_position() == old_position
                 && shared.leader.borrow().lagging_since.is_some_and(|since| since <= start)

@@ -40,7 +40,9 @@ async fn compare(shared: &Shared, member: usize, trusted_revision: u64, last_rev
             Events::Compacted(revision) => start = revision.max(start + 1),
         }
     };
-    let (mut hasher, mut cursor, mut is_past_end) = (DefaultHasher::new(), view.walk_after(start), false);
+    let mut hasher = DefaultHasher::new();
+    let mut cursor = view.walk_after(start);
+    let mut is_past_end = false;
     loop {
         let is_done = view.walk(&mut cursor, &mut 1024, |change| match change.revision.0 > last_revision {
             true => is_past_end = true,
@@ -62,7 +64,9 @@ enum Events {
 /// Hashes etcd's events after the revision `start`. The watch begins one revision earlier, because etcd may have dropped some
 /// events of its compaction revision.
 async fn hash_events(shared: &Shared, member: usize, start: u64, last_revision: u64) -> Result<Events> {
-    let (call, mut hasher, mut revision) = (shared.watch(member, (&[0], &[0]), start), DefaultHasher::new(), 0);
+    let call = shared.watch(member, (&[0], &[0]), start);
+    let mut hasher = DefaultHasher::new();
+    let mut revision = 0;
     while let Some(response) = shared.next_message_within::<WatchResponse>(&call, ms(5000)).await? {
         if response.compact_revision != 0 {
             return Ok(Events::Compacted(response.compact_revision));

@@ -127,7 +127,8 @@ pub async fn renew(shared: &Shared, member: usize, leases: &[u64]) -> (Vec<(u64,
         let responses = responses.iter().map(|response| shared.decode(member, response));
         responses.collect::<Result<Vec<LeaseKeepAliveResponse>, _>>()
     };
-    let (mut ttls, mut result) = (Vec::new(), Ok(()));
+    let mut ttls = Vec::new();
+    let mut result = Ok(());
     for round in leases.chunks(LEASES_PER_STREAM * STREAMS_MAX) {
         for responses in join_all(round.chunks(round.len().div_ceil(STREAMS_MAX)).map(renew_chunk)).await {
             match responses {

@@ -197,7 +197,8 @@ impl Links {
     }
 
     fn register_call(&mut self, links: &Rc<RefCell<Links>>, id: LinkId, stream: u32) -> Call {
-        let (link, input) = (self.by_id.get_mut(&id).expect("the link was found or created above"), Rc::default());
+        let link = self.by_id.get_mut(&id).expect("the link was found or created above");
+        let input = Rc::default();
         link.calls.insert(stream, Rc::clone(&input));
         Call { links: links.clone(), link: id, stream, url: self.servers[link.server].url.clone(), input }
     }

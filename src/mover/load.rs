@@ -39,7 +39,8 @@ impl<'a> ChangeBatcher<'a> {
     /// Whether the collected changes must be proposed before `key_change` is added. Fails if the change is too large for any
     /// command.
     pub fn is_full_for(&self, key_change: &KeyChange<'_>) -> Result<bool> {
-        let (key_bytes, value_bytes) = (key_change.record.key.len(), key_change.record.value.len());
+        let key_bytes = key_change.record.key.len();
+        let value_bytes = key_change.record.value.len();
         let change_bytes = key_bytes + value_bytes;
         if key_bytes > KEY_MAX || change_bytes > CHANGE_BYTES_MAX {
             let revision = key_change.revision.0;
@@ -98,7 +99,9 @@ async fn copy_snapshot(shared: &Shared, member: usize) -> Result<MoveOp> {
     shared.clear_error("loading");
     commit_users(shared, &mut database).await?;
     leases::commit(shared, &snapshot::read_leases(&mut database)?).await?;
-    let (mut batcher, mut revision, mut bytes) = (ChangeBatcher::default(), 1, 0);
+    let mut batcher = ChangeBatcher::default();
+    let mut revision = 1;
+    let mut bytes = 0;
     if let Some(mut changes) = database.bucket(records::KEY)? {
         while let Some(change) = changes.next_record(Change::decode)? {
             revision = change.revision.main.max(revision);
@@ -142,7 +145,8 @@ async fn download(shared: &Shared, member: usize) -> Result<(Database<Box<dyn Sp
     while let Some(response) = shared.next_message_within::<SnapshotResponse>(&call, ms(10_000)).await? {
         spool.append(&response.blob).map_err(Error::Spool)?;
         checksum.update(&response.blob);
-        let (bytes, total_bytes) = (spool.length(), spool.length() + response.remaining_bytes);
+        let bytes = spool.length();
+        let total_bytes = spool.length() + response.remaining_bytes;
         shared.leader.borrow_mut().load_progress = LoadProgress { step: "downloading", bytes, total_bytes };
     }
     if !checksum.is_valid() {

@@ -69,7 +69,8 @@ pub async fn run(shared: &Shared) {
 
 /// Describes the cluster that responds in etcd's place, if there is one. A single wrong URL does not count.
 fn find_replacement(shared: &Shared) -> Option<String> {
-    let (members, expected_id) = (shared.members.borrow(), shared.move_state().cluster_id);
+    let members = shared.members.borrow();
+    let expected_id = shared.move_state().cluster_id;
     let ids = Vec::from_iter(members.iter().filter_map(|member| Some(member.status.as_ref().ok()?.cluster_id)));
     let is_replaced = ids.len() > members.len() / 2 && !ids.contains(&expected_id);
     is_replaced
@@ -80,7 +81,8 @@ async fn check_revision(shared: &Shared) -> Result<()> {
     if shared.move_state().close_reason.is_some() {
         return Ok(()); // `fence::keep_final` reads the revision.
     }
-    let (is_following, is_leading) = (shared.move_state().is_following(), shared.move_state().is_reverse_replicating());
+    let is_following = shared.move_state().is_following();
+    let is_leading = shared.move_state().is_reverse_replicating();
     // The mover cannot copy the change that has locked it out, so the copy would grant access that etcd denies.
     let denials = shared.leader.borrow().findings.denials;
     if is_following
@@ -120,7 +122,8 @@ pub async fn check_seal(shared: &Shared) -> Result<()> {
     if shared.move_state().close_reason.is_some() {
         return Ok(());
     }
-    let (member, is_leading) = (shared.best_member()?, shared.move_state().is_reverse_replicating());
+    let member = shared.best_member()?;
+    let is_leading = shared.move_state().is_reverse_replicating();
     let was_sealed = shared.move_state().is_sealed;
     let status = shared.auth_status(member).await?;
     if is_leading {

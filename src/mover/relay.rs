@@ -72,7 +72,8 @@ impl Relay<'_> {
     /// Returns the result for a request that can no longer be sent to etcd, or `None` if it can still be sent. It must be called
     /// only for a request that has not taken effect.
     fn abort_result(&self) -> Option<RelayResult> {
-        let (shared, phase) = (self.shared, self.shared.applied().move_state.phase);
+        let shared = self.shared;
+        let phase = self.shared.applied().move_state.phase;
         let has_elapsed = |duration| shared.is_past(self.received_at.plus(duration));
         match phase {
             Phase::None | Phase::Leading => Some(RelayResult::Retry),
@@ -93,7 +94,8 @@ impl Relay<'_> {
     /// Sends a call to etcd, after waiting until etcd is the primary. Retries as long as etcd rejects the call without executing
     /// it.
     async fn send(&self, path: &str, messages: &[&[u8]]) -> Result<SourceResponse, RelayResult> {
-        let (shared, is_auth_enabled) = (self.shared, self.request.is_auth_enabled);
+        let shared = self.shared;
+        let is_auth_enabled = self.request.is_auth_enabled;
         loop {
             let is_following = || shared.applied().move_state.phase == Phase::Following;
             let ready_member = || shared.best_member().ok().filter(|_| is_following());
@@ -122,7 +124,8 @@ impl Relay<'_> {
     }
 
     async fn write(&self) -> Result<RelayResult, RelayResult> {
-        let (shared, payload) = (self.shared, self.request.payload);
+        let shared = self.shared;
+        let payload = self.request.payload;
         let op = match self.request.kind {
             ops::PUT => PlainPut::parse(payload).map(PlainPut::to_op),
             ops::UPDATE => GuardedPut::parse(payload).map(GuardedPut::to_op),

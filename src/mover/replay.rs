@@ -110,7 +110,8 @@ impl RevisionChanges {
     pub fn add(&mut self, change: &KeyChange<'_>) {
         let (mod_revision, create_revision, lease) =
             change.previous.map_or((0, 0, 0), |old| (old.mod_revision, old.create_revision, old.lease));
-        let (key, lease) = (change.record.key.to_vec(), if change.is_deletion { lease } else { 0 });
+        let key = change.record.key.to_vec();
+        let lease = if change.is_deletion { lease } else { 0 };
         if self.steps.is_empty() {
             self.number = change.revision.0;
             self.first_key = KeyRevision { key: key.clone(), revision: mod_revision };
@@ -183,7 +184,8 @@ impl RevisionChanges {
 
 /// Wraps each group of `width` steps in a nested transaction, which it appends to `nodes`. Returns one step for each group.
 fn nest_steps(steps: Vec<Step>, width: usize, nodes: &mut Vec<Node>) -> Vec<Step> {
-    let (mut rest, mut groups) = (steps.into_iter().peekable(), Vec::new());
+    let mut rest = steps.into_iter().peekable();
+    let mut groups = Vec::new();
     while rest.peek().is_some() {
         groups.push(Step::Node(nodes.len() as u32));
         nodes.push(Node { then: rest.by_ref().take(width).collect(), ..Node::default() });

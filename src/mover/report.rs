@@ -72,7 +72,9 @@ pub fn pending_verification(shared: &Shared) -> Option<&'static str> {
 /// Returns the reasons why a switch, a rehearsal or a rollback cannot begin.
 pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
     use BlockerKind::{Permanent, Transient, Unverified};
-    let (state, applied_state, mut blockers) = (shared.move_state(), shared.applied(), Vec::new());
+    let state = shared.move_state();
+    let applied_state = shared.applied();
+    let mut blockers = Vec::new();
     let mut add_blocker = |kind, text: &str| blockers.push(Blocker { text: text.to_owned(), kind });
     if let (MoveCommand::Back { .. }, Some(reason)) = (command, &state.close_reason) {
         add_blocker(
@@ -153,7 +155,8 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
 
 /// Publishes the report to the mailbox periodically, and whenever the phase or the leadership changes.
 pub async fn publish(shared: &Shared) {
-    let (mut next_sample_at, mut logged_alarm) = (Nanos(0), None);
+    let mut next_sample_at = Nanos(0);
+    let mut logged_alarm = None;
     loop {
         let alarm = monitor::alarm(shared);
         if let Some(text) = alarm.as_ref().filter(|_| alarm != logged_alarm) {
@@ -175,7 +178,8 @@ pub async fn publish(shared: &Shared) {
 }
 
 pub fn publish_now(shared: &Shared) {
-    let (state, applied_state) = (shared.move_state(), shared.applied());
+    let state = shared.move_state();
+    let applied_state = shared.applied();
     let mismatches =
         applied_state.comparison.differences.iter().filter_map(|text| serde_json::from_str::<Value>(text).ok());
     let seal_credentials = (!state.password.is_empty()).then(|| format!("{SEAL_USER}:{}", state.password));
@@ -205,8 +209,10 @@ fn members(shared: &Shared) -> Vec<Value> {
 }
 
 fn report(shared: &Shared) -> Value {
-    let (state, applied_state, leader, lag) =
-        (shared.move_state(), shared.applied(), shared.leader.borrow(), lag(shared));
+    let state = shared.move_state();
+    let applied_state = shared.applied();
+    let leader = shared.leader.borrow();
+    let lag = lag(shared);
     let (primary, next_step, command) = match state.phase {
         Phase::None => ("quorate", Some("start"), None),
         Phase::Loading => ("etcd", None, None),
@@ -218,7 +224,8 @@ fn report(shared: &Shared) -> Value {
         command.into_iter().flat_map(|command| find_blockers(shared, command)).map(|blocker| blocker.text).collect();
     let (blockers, rollback_blockers) =
         if command == Some(MoveCommand::BACK) { (Vec::new(), reasons) } else { (reasons, Vec::new()) };
-    let (verification, alarm) = (verification::last_result(shared), monitor::alarm(shared));
+    let verification = verification::last_result(shared);
+    let alarm = monitor::alarm(shared);
     let age_ms = verification.as_ref().map(|verification| shared.wall_ms.get().saturating_sub(verification.wall_ms));
     let ages = leader.findings.checked_at.iter().map(|(fact, time)| (*fact, shared.now().since(*time).as_millis()));
     let has_failed = state.close_reason.is_some() || state.failure().is_some();

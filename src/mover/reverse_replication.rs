@@ -26,7 +26,8 @@ const LEASE_SYNC_INTERVAL: Nanos = ms(1000);
 
 pub async fn run(shared: &Shared) {
     let fence_task = shared.run_periodically("sealing etcd", ms(1000), async || {
-        let (member, fence_count) = (shared.best_member()?, shared.move_state().fences);
+        let member = shared.best_member()?;
+        let fence_count = shared.move_state().fences;
         if !shared.move_state().is_sealed {
             // Authentication was enabled on etcd before the move, so forwarded writes carry a valid token, and only the fence (a
             // CORRUPT alarm) stops them. Keep the fence raised long enough to reject the writes that are still in flight.
@@ -78,7 +79,8 @@ struct ReverseReplicator<'a> {
 
 impl ReverseReplicator<'_> {
     async fn run(&self) -> Result<()> {
-        let (shared, member) = (self.shared, self.member);
+        let shared = self.shared;
+        let member = self.member;
         let fence_count = shared.move_state().fences;
         fence::lift(shared, member, fence_count).await?;
         let etcd_revision = shared.source_revision(member).await?;
@@ -101,8 +103,10 @@ impl ReverseReplicator<'_> {
 
     /// Queues a request for each revision after `last_queued_revision`, and periodically synchronizes leases and compactions.
     async fn enqueue_loop(&self, mut last_queued_revision: u64) -> Result<()> {
-        let (shared, mut guards) = (self.shared, OrderGuards::default());
-        let (mut compact_revision, mut next_sync_at) = (0, Nanos(0));
+        let shared = self.shared;
+        let mut guards = OrderGuards::default();
+        let mut compact_revision = 0;
+        let mut next_sync_at = Nanos(0);
         let is_sync_requested =
             || shared.leader.borrow().lease_sync_requests > shared.leader.borrow().last_lease_sync.request;
         loop {
@@ -110,7 +114,8 @@ impl ReverseReplicator<'_> {
                 shared.applied().revision > last_queued_revision || is_sync_requested() || shared.is_past(next_sync_at)
             };
             shared.wait_until(has_work).await;
-            let (sync_request, start) = (shared.leader.borrow().lease_sync_requests, shared.now());
+            let sync_request = shared.leader.borrow().lease_sync_requests;
+            let start = shared.now();
             let must_sync = is_sync_requested() || next_sync_at <= start;
             let view = shared.read_view().await?;
             self.enqueue_revisions(&view, last_queued_revision, &mut guards).await?;
@@ -141,9 +146,11 @@ impl ReverseReplicator<'_> {
         last_queued_revision: u64,
         guards: &mut OrderGuards,
     ) -> Result<()> {
-        let (shared, mut cursor, mut next_revision) =
-            (self.shared, view.walk_after(last_queued_revision), last_queued_revision + 1);
-        let (mut revisions, mut is_done) = (Vec::<RevisionChanges>::new(), false);
+        let shared = self.shared;
+        let mut cursor = view.walk_after(last_queued_revision);
+        let mut next_revision = last_queued_revision + 1;
+        let mut revisions = Vec::<RevisionChanges>::new();
+        let mut is_done = false;
         // The newest request. It is not queued yet, because later revisions may still be joined to it.
         let mut open_request = None::<ReplayRequest>;
         let has_capacity = || self.queue.borrow().len() < QUEUE_MAX && self.queued_bytes.get() < QUEUE_BYTES_MAX;

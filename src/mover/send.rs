@@ -83,7 +83,8 @@ impl<'a> Sender<'a> {
 
     /// Collects responses, and sends the next request if possible. Returns the total size of the requests removed from `queue`.
     pub fn step(&mut self, queue: &mut VecDeque<QueuedRequest>) -> Result<usize> {
-        let (mut freed_bytes, mut in_flight_count) = (0, 0);
+        let mut freed_bytes = 0;
+        let mut in_flight_count = 0;
         for entry in queue.iter_mut().filter(|entry| !entry.calls.is_empty()) {
             self.collect_responses(entry)?;
             in_flight_count += entry.calls.len();
@@ -96,7 +97,8 @@ impl<'a> Sender<'a> {
         let next_entry = queue
             .iter_mut()
             .find(|entry| entry.unconfirmed_count > 0 && (entry.calls.is_empty() || entry.round != self.round));
-        let (shared, member) = (self.shared, self.member);
+        let shared = self.shared;
+        let member = self.member;
         if let Some(entry) = next_entry.filter(|entry| entry.calls.is_empty() && in_flight_count < CALLS_MAX)
             && self.echo.as_ref().is_none_or(|echo| echo.peek(|_| ()).is_some())
             && shared.leader.borrow().replicated_revision >= Some(entry.replay.required_revision)

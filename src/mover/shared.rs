@@ -282,7 +282,8 @@ impl Shared {
     }
 
     fn call_edge(&self, make_request: impl FnOnce(u32) -> ToEdge) -> impl Future<Output = ToMover> {
-        let (id, slot) = (self.last_request_id.get().wrapping_add(1).max(1), ReplySlot::default());
+        let id = self.last_request_id.get().wrapping_add(1).max(1);
+        let slot = ReplySlot::default();
         self.last_request_id.set(id);
         self.reply_slots.borrow_mut().insert(id, slot.clone());
         self.channels.send_to_edge(0, make_request(id));
@@ -304,7 +305,8 @@ impl Shared {
 
     /// Proposes a command immediately, and returns a future for its reply. Commands take effect in the order of the calls.
     pub fn commit<'a>(&'a self, command: &MoveOp) -> impl Future<Output = Result<CommitReply>> + use<'a> {
-        let (owner, is_claim) = (self.leader.borrow().owner, *command == MoveOp::Claim);
+        let owner = self.leader.borrow().owner;
+        let is_claim = *command == MoveOp::Claim;
         let payload = command.encode(owner);
         let response = self.call_edge(|id| ToEdge::Write { id, payload });
         async move {

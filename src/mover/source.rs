@@ -134,7 +134,8 @@ impl Shared {
 
     /// Opens a stream with the current token.
     pub fn open_stream<M: Message, R>(&self, member: usize, rpc: Rpc<M, R>, request: &M) -> Call {
-        let (request, token) = (request.encode_to_vec(), self.token.borrow());
+        let request = request.encode_to_vec();
+        let token = self.token.borrow();
         self.start_call(member, &CallSpec { path: rpc.path, messages: &[&request], token: &token, timeout: None })
     }
 
@@ -302,7 +303,8 @@ impl Shared {
     /// Keeps the status of all members current while this node may need to call etcd.
     pub async fn poll_members(&self) {
         let is_needed = || {
-            let (state, applied_state) = (self.move_state(), self.applied());
+            let state = self.move_state();
+            let applied_state = self.applied();
             match state.phase {
                 Phase::None => false,
                 Phase::Leading => {
@@ -327,7 +329,8 @@ impl Shared {
     /// The movers renew leases on short streams of their own, so this takes the lowest of up to `samples_max` counts.
     pub async fn count_clients(&self, samples_max: usize) {
         let count_member_clients = async |member: usize| {
-            let (mut lowest, mut is_counted) = (None::<ClientCounts>, false);
+            let mut lowest = None::<ClientCounts>;
+            let mut is_counted = false;
             for _ in 0..samples_max {
                 let page = self.timeout(CALL_TIMEOUT, self.fetch_metrics(member)).await;
                 is_counted |= page.is_some();
@@ -342,7 +345,8 @@ impl Shared {
                 self.sleep(ms(20)).await;
             }
             let member = &mut self.members.borrow_mut()[member];
-            (member.client_counts, member.is_counted) = (lowest, is_counted);
+            member.client_counts = lowest;
+            member.is_counted = is_counted;
             lowest.is_some()
         };
         if !join_all((0..self.config.servers.len()).map(count_member_clients)).await.contains(&false) {
@@ -351,7 +355,8 @@ impl Shared {
     }
 
     async fn fetch_metrics(&self, member: usize) -> Option<String> {
-        let (call, mut bytes) = (Links::http_get(&self.links, self.now(), member, "/metrics"), Vec::new());
+        let call = Links::http_get(&self.links, self.now(), member, "/metrics");
+        let mut bytes = Vec::new();
         while let Ok(Some(piece)) = self.wait_for(|| call.next_message()).await
             && bytes.len() < METRICS_BYTES_MAX
         {

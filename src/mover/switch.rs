@@ -54,10 +54,12 @@ async fn wait_until_unblocked(shared: &Shared, command: MoveCommand) -> Result<(
 async fn hold_until_caught_up(shared: &Shared, hold_time: Nanos) -> Result<Nanos> {
     let replicated_revision =
         || shared.leader.borrow().replicated_revision.unwrap_or(shared.move_state().replicated_revision);
-    let (mut first_pause, mut caught_up_at) = (None, None);
+    let mut first_pause = None;
+    let mut caught_up_at = None;
     loop {
         wait_until_unblocked(shared, MoveCommand::BACK).await?;
-        let (start, start_revision) = (shared.now(), replicated_revision());
+        let start = shared.now();
+        let start_revision = replicated_revision();
         let revision = shared.commit(&MoveOp::Return).await?.revision;
         shared.wait_until(|| replicated_revision() >= revision || shared.is_past(start.plus(hold_time))).await;
         let backlog @ 1.. = revision.saturating_sub(replicated_revision()) else {
@@ -78,7 +80,8 @@ async fn hold_until_caught_up(shared: &Shared, hold_time: Nanos) -> Result<Nanos
                 .add_note(format!("etcd lags: until it has caught up, writes are held for {millis} ms at a time"));
             (start, backlog)
         });
-        let (elapsed, progress) = (start.since(first_start), first_backlog.saturating_sub(backlog));
+        let elapsed = start.since(first_start);
+        let progress = first_backlog.saturating_sub(backlog);
         if elapsed > THROTTLE_TRIAL && first_backlog * elapsed.as_millis() > progress * THROTTLE_TIME_MAX.as_millis() {
             return Err(Error::Backlog(backlog));
         }

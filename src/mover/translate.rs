@@ -152,7 +152,8 @@ pub fn translate_response(op: &Op, response: &[u8]) -> Vec<u8> {
 }
 
 fn put_reply(out: &mut Vec<u8>, op_field: u64, response: &[u8]) {
-    let (start, mut flags) = (reply::begin(out), 0);
+    let start = reply::begin(out);
+    let mut flags = 0;
     let put_records =
         |out: &mut Vec<u8>, field| repeated_field(response, field).for_each(|kv| decode_record(kv).write(true, out));
     match op_field {

@@ -66,7 +66,8 @@ fn is_replicating(shared: &Shared) -> bool {
 
 /// Whether a verification has succeeded since the connection to `member` was opened.
 pub fn is_connection_verified(shared: &Shared, member: usize) -> bool {
-    let (connection, leader) = (current_connection(shared, member), shared.leader.borrow());
+    let connection = current_connection(shared, member);
+    let leader = shared.leader.borrow();
     connection
         .zip(leader.verified.as_ref())
         .is_some_and(|(connection, verified)| verified.connections.contains(&connection))

@@ -30,7 +30,9 @@ pub struct AuditEvent<'a> {
 
 impl AuditEvent<'_> {
     fn format_line(&self, result: &str, reason: &str) -> String {
-        let (user, action, reason) = (truncate(self.user), truncate(self.action), truncate(reason));
+        let user = truncate(self.user);
+        let action = truncate(self.action);
+        let reason = truncate(reason);
         let from = SocketAddr::new(self.from.ip().to_canonical(), self.from.port());
         format!("user={user:?} from={from} protocol={} action={action:?} result={result} reason={reason:?}", self.door)
     }

@@ -57,7 +57,8 @@ fn moving_average(average: u64, sample: u64, weight: u64) -> u64 {
 
 impl IoPacer {
     pub fn on_log_write(&self, now: Nanos, latency: Nanos, log_bytes: u64) {
-        let (recent, usual) = (moving_average(self.recent_latency.read(), latency.0, 8), self.usual_latency.read());
+        let recent = moving_average(self.recent_latency.read(), latency.0, 8);
+        let usual = self.usual_latency.read();
         self.recent_latency.set(recent);
         self.usual_latency.set(moving_average(usual, recent, if recent < usual { 64 } else { 2048 }));
         self.busy_until.set(now.plus(IDLE_AFTER).0);

@@ -77,7 +77,8 @@ impl MetricsWriter {
     /// Writes the `_bucket`, `_sum` and `_count` samples of a histogram. `name` is used without a prefix.
     pub fn cumulative_histogram(&mut self, name: &str, help: &str, labels: &[(&str, &str)], aggregate: Aggregate) {
         let (bounds, count, sum) = aggregate;
-        let (family, bucket) = (self.family(name, help, "histogram"), format!("{name}_bucket"));
+        let family = self.family(name, help, "histogram");
+        let bucket = format!("{name}_bucket");
         let bounds = bounds.into_iter().map(|(bound, count)| (bound.to_string(), count));
         for (bound, count) in bounds.chain([("+Inf".into(), count)]) {
             write_sample(family, &bucket, &[labels, &[("le", &bound)]].concat(), count);

@@ -66,8 +66,8 @@ impl MemoryAccount {
 
     /// The limits on the requests that each edge may have in flight.
     pub fn edge_limits(&self) -> RequestLimits {
-        let (defaults, max_bytes) =
-            (RequestLimits::default(), MemoryAccount::queue_bytes(self.limit, self.edges.len()));
+        let defaults = RequestLimits::default();
+        let max_bytes = MemoryAccount::queue_bytes(self.limit, self.edges.len());
         RequestLimits {
             write_bytes: defaults.write_bytes.min(max_bytes),
             query_bytes: defaults.query_bytes.min(max_bytes),

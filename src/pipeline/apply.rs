@@ -425,7 +425,8 @@ impl Apply {
 
     /// Reports the applied index, and the sequence numbers applied since the last report, to the order stage.
     fn report_applied(&mut self) {
-        let (index, state_size) = (self.applied, self.machine.update_size_estimate());
+        let index = self.applied;
+        let state_size = self.machine.update_size_estimate();
         let applied_sequences = std::mem::take(&mut self.applied_sequences);
         self.channels.order.0.send_or_queue(ApplyOut::Applied { index, applied_sequences, state_size });
     }

@@ -534,7 +534,8 @@ fn start_offset<T>(items: &[(T, u32)], index: usize) -> usize {
 
 /// Takes this turn's queries, and preallocates the same capacity for the next turn.
 fn take_reads(items: &mut Vec<ReadItem>, queries: &mut Vec<u8>, edge_id: u8, wants_views: bool) -> Reads {
-    let (next_items, next_queries) = (Vec::with_capacity(items.len()), Vec::with_capacity(queries.len()));
+    let next_items = Vec::with_capacity(items.len());
+    let next_queries = Vec::with_capacity(queries.len());
     Reads { edge_id, wants_views, items: replace(items, next_items), queries: replace(queries, next_queries) }
 }
 

@@ -106,7 +106,8 @@ mod tests {
     }
 
     fn get(view: &CurrentView) -> u64 {
-        let (mut query, mut buffer) = (Vec::new(), Vec::new());
+        let mut query = Vec::new();
+        let mut buffer = Vec::new();
         ops::write_range(&mut query, b"k", b"", &RangeParams::default());
         let mut reply = view.read(RealmId::Kv as u8, 0, &query, &mut QueryBudget::default(), &mut buffer).unwrap();
         let record = RangeResult::parse(Reply::decode(&mut reply).unwrap().body).unwrap().first().unwrap();
@@ -116,7 +117,8 @@ mod tests {
     /// `scripts/miri` also runs this test, to find data races.
     #[test]
     fn an_open_view_shows_every_acknowledged_write() {
-        let (acknowledged, last_seen) = (&AtomicU64::new(0), &AtomicU64::new(0));
+        let acknowledged = &AtomicU64::new(0);
+        let last_seen = &AtomicU64::new(0);
         let (sender, receiver) = mpsc::channel();
         std::thread::scope(move |scope| {
             let reader = scope.spawn(move || {

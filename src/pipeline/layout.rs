@@ -111,7 +111,8 @@ pub fn layout(cores: usize, topology: &Topology, pin: PinPolicy) -> Vec<LoopSpec
             cores > 1 && topology.quota.is_none() && (topology.default_cores()..=topology.cpus.len()).contains(&cores)
         }
     };
-    let (serial_count, (cpus, sibling_count)) = (serial_threads.len(), cpus_by_preference(topology, cores));
+    let serial_count = serial_threads.len();
+    let (cpus, sibling_count) = cpus_by_preference(topology, cores);
     if is_pinned && (ORDER_THREAD_CORES_MIN..=cpus.len()).contains(&cores) {
         // Leave the siblings of apply and order idle, because these two stages limit the throughput of a large node.
         edge_count = edge_count.min((cpus.len() - sibling_count).saturating_sub(serial_count)).max(1);

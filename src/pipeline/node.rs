@@ -148,7 +148,9 @@ impl CoreStages {
         waker: impl Fn(Endpoint, Endpoint) -> Arc<dyn ChannelWaker>,
     ) -> Result<(CoreStages, Vec<edge::EdgeChannels>, AdminChannels), OpenError> {
         let OpenedJournal { cluster, node, hard_state, log, report, .. } = opened;
-        let (boot, incarnation, commit) = (hard_state.boot, hard_state.incarnation, hard_state.commit);
+        let boot = hard_state.boot;
+        let incarnation = hard_state.incarnation;
+        let commit = hard_state.commit;
         let max_level = tuning.max_level.min(tuning.level_cap.unwrap_or(u16::MAX));
         let peer_state = PeerState { boot, promised: hard_state.promised, last_index: log.last_index(), max_level };
         let base = hard_state.base;
@@ -182,7 +184,9 @@ impl CoreStages {
         let (peer_to_order, order_from_peer) = factory.connect(peer, order, FROM_PEER_CAPACITY);
         let (requests, order_requests) = channel(ADMIN_CHANNEL_CAPACITY);
         let (order_responses, responses) = channel(ADMIN_CHANNEL_CAPACITY);
-        let (mut order_edges, mut apply_edges, mut edge_channels) = (Vec::new(), Vec::new(), Vec::new());
+        let mut order_edges = Vec::new();
+        let mut apply_edges = Vec::new();
+        let mut edge_channels = Vec::new();
         for edge in (0..edge_count).map(Endpoint::Edge) {
             let (to_order, rx) = factory.connect(edge, order, FROM_EDGE_CAPACITY);
             let (tx, from_order) = factory.connect(order, edge, TO_EDGE_CAPACITY);
@@ -277,8 +281,9 @@ impl CoreStages {
 
     /// Describes what the stages are waiting for, to help diagnose a node that is stuck.
     pub fn describe_progress(&self) -> String {
-        let (order, apply, peers) =
-            (self.order.has_pending_messages(), self.apply.has_pending_messages(), self.peers.has_pending_messages());
+        let order = self.order.has_pending_messages();
+        let apply = self.apply.has_pending_messages();
+        let peers = self.peers.has_pending_messages();
         format!(
             "{}; {}; {}; messages wait for order {order}, apply {apply}, peers {peers}; store {}; links {}",
             self.order.describe_progress(),

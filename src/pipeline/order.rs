@@ -344,7 +344,8 @@ impl Order {
         // All messages of this turn go to the peer stage in one channel message.
         self.has_only_commit_notices = self.outbox.iter().all(|(_, msg)| msg.is_commit_notice());
         if !self.outbox.is_empty() {
-            let (messages, peer_state) = (std::mem::take(&mut self.outbox), self.replica.peer_state());
+            let messages = std::mem::take(&mut self.outbox);
+            let peer_state = self.replica.peer_state();
             self.send_to_peer(PeerIn::Send { messages, peer_state, links_seen: self.links_seen });
         }
         let has_waiters = self.reads.has_unsent() || !self.change_requests.is_empty();
@@ -530,7 +531,8 @@ impl Order {
     }
 
     fn drain_edge_requests(&mut self, now: Nanos) {
-        let (mut reads, mut keep_alives) = (Vec::new(), Vec::new());
+        let mut reads = Vec::new();
+        let mut keep_alives = Vec::new();
         for edge_id in 0..self.channels.edges.len() {
             while let Some(message) = self.channels.edges[edge_id].rx.try_recv() {
                 match message {
@@ -565,7 +567,8 @@ impl Order {
     }
 
     fn on_keep_alives(&mut self, now: Nanos, from: NodeId, ids: Vec<(u8, u64)>) {
-        let (time, last_index) = (self.replica.cluster_time(now), self.replica.last_index());
+        let time = self.replica.cluster_time(now);
+        let last_index = self.replica.last_index();
         self.send_to_apply(ApplyIn::KeepAlives(KeepAlives { from, time, last_index, ids }));
     }
 

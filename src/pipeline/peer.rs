@@ -241,7 +241,8 @@ impl Peers {
         }
         match event {
             NetEvent::Accepted { conn, listener: quorate_base::ports::Listener::PEERS, identity, from } => {
-                let (identity, address) = (identity.clone(), Some(from.ip()));
+                let identity = identity.clone();
+                let address = Some(from.ip());
                 self.inbounds.insert(*conn, Inbound { identity, address, accepted_at: now, ..Inbound::default() });
                 if let Some(oldest) = self.unauthenticated.admit(now, *conn) {
                     self.inbounds.remove(&oldest);
@@ -303,7 +304,8 @@ impl Peers {
                     }
                     Err(reason) => {
                         self.needs_turn = true;
-                        let (address, peer) = (inbound.address, inbound.sender);
+                        let address = inbound.address;
+                        let peer = inbound.sender;
                         if let Some(suppressed) = self.log_throttle.record(now, reason, address) {
                             tracing::warn!(?address, ?peer, reason, suppressed, "closing a peer's connection");
                         }
@@ -462,7 +464,8 @@ impl Peers {
     /// Starts one send per link with all its queued output. Also dials the links that are due, and ends overdue handshakes.
     fn flush(&mut self, now: Nanos, net: &mut impl Net) -> Turn {
         let mut turn = Turn::IDLE;
-        let (mut lost_links, mut unverified_links) = (Vec::new(), Vec::new());
+        let mut lost_links = Vec::new();
+        let mut unverified_links = Vec::new();
         let is_secret_optional = self.auth.secrets.as_ref().is_some_and(|secrets| secrets.is_optional);
         for (id, link) in &mut self.links {
             match link.state {
@@ -514,7 +517,9 @@ impl Peers {
                 _ => {}
             }
         }
-        let (mut up_count, mut max_outbox_bytes, mut is_blocked_on_send) = (0, 0, false);
+        let mut up_count = 0;
+        let mut max_outbox_bytes = 0;
+        let mut is_blocked_on_send = false;
         for (id, link) in &self.links {
             let is_up = u64::from(matches!(link.state, LinkState::Up(_)));
             let traffic = &self.stats.traffic[usize::from(id.0)];

@@ -209,7 +209,8 @@ impl Store {
             StoreIn::Fetch { .. } if self.fetches.is_full() => return Some(request),
             StoreIn::Fetch { request_id, from, bytes } => self.fetch(request_id, from, bytes, disk),
             StoreIn::Pacing(CheckpointPacing::Begin { attempt_id, total_bytes, log_allowance_bytes }) => {
-                let (used_bytes, free_bytes) = (self.log.used_bytes(), self.log.free_bytes(!self.is_growth_blocked()));
+                let used_bytes = self.log.used_bytes();
+                let free_bytes = self.log.free_bytes(!self.is_growth_blocked());
                 self.pacer = Some(Pacer::new(attempt_id, total_bytes, log_allowance_bytes, used_bytes, free_bytes));
             }
             StoreIn::Pacing(CheckpointPacing::Written(bytes)) => {
@@ -223,7 +224,8 @@ impl Store {
     /// Tells the storage stage when the growth of the log makes another extent of the checkpoint due.
     fn pace_checkpoint(&mut self) {
         let Some(pacer) = &mut self.pacer else { return };
-        let (bytes, extent_bytes) = (pacer.due_bytes(self.log.used_bytes()), self.log.params().extent_bytes());
+        let bytes = pacer.due_bytes(self.log.used_bytes());
+        let extent_bytes = self.log.params().extent_bytes();
         if bytes / extent_bytes > pacer.reported_due_bytes / extent_bytes {
             pacer.reported_due_bytes = bytes;
             self.outbox.push_back(StoreOut::CheckpointDue { attempt_id: pacer.attempt_id, bytes });
@@ -288,7 +290,8 @@ impl Store {
     }
 
     fn append(&mut self, epoch: Epoch, batch: &Batch, disk: &mut impl Disk) -> Result<(), PlacementError> {
-        let (index, bytes) = (batch.index(), batch.block().padded().len());
+        let index = batch.index();
+        let bytes = batch.block().padded().len();
         let writes = self.log.append(batch)?;
         self.watermark.on_frame_started(self.log.commit());
         self.writer_epoch = epoch;
@@ -326,7 +329,9 @@ impl Store {
     fn report_durable(&mut self) {
         if self.log.durable > self.reported_index {
             self.reported_index = self.log.durable;
-            let (epoch, up_to, used_bytes) = (self.writer_epoch, self.reported_index, self.log.used_bytes());
+            let epoch = self.writer_epoch;
+            let up_to = self.reported_index;
+            let used_bytes = self.log.used_bytes();
             self.outbox.push_back(StoreOut::Durable { epoch, up_to, used_bytes });
         }
     }

@@ -93,7 +93,8 @@ impl ArchivedTxn {
     }
 
     fn check_shape(&self) -> Result<(), Status> {
-        let (mut visited_on_stack, mut visited_on_heap) = ([false], Vec::new());
+        let mut visited_on_stack = [false];
+        let mut visited_on_heap = Vec::new();
         let visited = match self.nodes.len() {
             0 => return Err(Status::Malformed),
             1 => &mut visited_on_stack[..], // The common case needs no allocation.

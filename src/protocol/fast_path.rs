@@ -210,7 +210,8 @@ mod tests {
 
     fn random_range(rng: &mut Rng) -> Vec<u8> {
         let sort = *rng.pick(&[Sort::Key, Sort::Version, Sort::Create, Sort::Mod, Sort::Value]);
-        let (key, end) = (vec![b'k'; rng.below(40) as usize], vec![b'l'; rng.below(3) as usize]);
+        let key = vec![b'k'; rng.below(40) as usize];
+        let end = vec![b'l'; rng.below(3) as usize];
         Query::Range(Range { key, end, revision: rng.next_u64(), sort, ..Range::default() }).encode()
     }
 
@@ -219,14 +220,17 @@ mod tests {
         let mut rng = Rng::new(7);
         for _ in 0..300 {
             let random_bytes = |rng: &mut Rng, max_len| vec![rng.next_u64() as u8; rng.below(max_len) as usize];
-            let (key, value) = (random_bytes(&mut rng, 30), random_bytes(&mut rng, 90));
-            let (lease, flags) = (rng.next_u64(), rng.next_u64() as u16);
+            let key = random_bytes(&mut rng, 30);
+            let value = random_bytes(&mut rng, 90);
+            let lease = rng.next_u64();
+            let flags = rng.next_u64() as u16;
             // Put some bytes before the archive, because in an edge's buffer other commands precede it.
             let mut out = random_bytes(&mut rng, 9);
             let start = out.len();
             write_put(&mut out, &key, &value, lease, flags);
             let put = Put { key: key.clone(), value: value.clone(), lease, flags };
-            let (archived, expected) = (Write::open(&out[start..]).unwrap(), Write { ops: vec![Op::Put(put)] });
+            let archived = Write::open(&out[start..]).unwrap();
+            let expected = Write { ops: vec![Op::Put(put)] };
             assert_eq!(rkyv::deserialize::<Write, Failure>(archived).unwrap(), expected);
             assert!(access_plain_puts(&out[start..]).is_some());
             assert_eq!(out.len() - start, expected.encode().len());
@@ -250,10 +254,12 @@ mod tests {
         let mut rng = Rng::new(6);
         let is_valid_write = |bytes: &[u8]| rkyv::access::<ArchivedWrite, Failure>(bytes).is_ok();
         let is_valid_query = |bytes: &[u8]| rkyv::access::<ArchivedQuery, Failure>(bytes).is_ok();
-        let (mut accepted_writes, mut accepted_ranges) = (0, 0);
+        let mut accepted_writes = 0;
+        let mut accepted_ranges = 0;
         let rounds = if cfg!(miri) { 10 } else { 2_000 };
         for _ in 0..rounds {
-            let (write, range) = (random_puts(&mut rng), random_range(&mut rng));
+            let write = random_puts(&mut rng);
+            let range = random_range(&mut rng);
             assert!(access_plain_puts(&write).is_some() && access_plain_range(&range).is_some());
             for _ in 0..20 {
                 let mut mutated_archives = [write.clone(), range.clone()];

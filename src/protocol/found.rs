@@ -122,9 +122,11 @@ impl<'a> FoundRef<'a> {
             write(record.value);
             data_len += record.key.len() + record.value.len();
         });
-        let (mut key_position, mut position) = (0, data_len);
+        let mut key_position = 0;
+        let mut position = data_len;
         self.for_each_record(|record| {
-            let (mut kv, value_position) = ([0; size_of::<ArchivedKv>()], key_position + record.key.len());
+            let mut kv = [0; size_of::<ArchivedKv>()];
+            let value_position = key_position + record.key.len();
             write_vec(&mut kv, position, offset_of!(ArchivedKv, key), key_position, record.key.len());
             write_vec(&mut kv, position, offset_of!(ArchivedKv, value), value_position, record.value.len());
             write_at(&mut kv, offset_of!(ArchivedKv, modified), &record.mod_revision.to_le_bytes());
@@ -136,7 +138,8 @@ impl<'a> FoundRef<'a> {
             position += kv.len();
         });
         write(self.next);
-        let (mut root, root_position) = ([0; size_of::<ArchivedFound>()], position + self.next.len());
+        let mut root = [0; size_of::<ArchivedFound>()];
+        let root_position = position + self.next.len();
         let kv_count = (position - data_len) / size_of::<ArchivedKv>();
         write_at(&mut root, offset_of!(ArchivedFound, revision), &self.revision.to_le_bytes());
         write_at(&mut root, offset_of!(ArchivedFound, count), &self.count.to_le_bytes());
@@ -174,13 +177,16 @@ mod tests {
         for kv_count in (0..200).map(|round| round % 5) {
             let mut encoded = Vec::new();
             for _ in 0..kv_count {
-                let (key, value) = (&random_bytes(&mut rng), &random_bytes(&mut rng));
+                let key = &random_bytes(&mut rng);
+                let value = &random_bytes(&mut rng);
                 let [mod_revision, create_revision, version, lease] = [(); 4].map(|()| rng.next_u64());
                 Record { key, value, mod_revision, create_revision, version, lease, flags: 0 }
                     .write(true, &mut encoded);
             }
-            let (revision, count, next, more) =
-                (rng.next_u64(), rng.next_u64(), random_bytes(&mut rng), rng.chance(0.5));
+            let revision = rng.next_u64();
+            let count = rng.next_u64();
+            let next = random_bytes(&mut rng);
+            let more = rng.chance(0.5);
             let borrowed =
                 FoundRef { revision, count, single_record: None, encoded_records: &encoded, next: &next, more };
             let archive = borrowed.to_archive();

@@ -159,7 +159,8 @@ pub struct PutRef<'a> {
 impl ArchivedPut {
     #[inline]
     pub fn as_put_ref(&self) -> PutRef<'_> {
-        let (lease, flags) = (self.lease.to_native(), self.flags.to_native());
+        let lease = self.lease.to_native();
+        let flags = self.flags.to_native();
         PutRef { key: &self.key, value: &self.value, lease, flags }
     }
 }
@@ -423,7 +424,8 @@ mod tests {
         let conflicting_nodes = vec![node(vec![Step::Node(1), put("x")], vec![]), inner_node];
         assert_eq!(check(conflicting_nodes), Err(Status::DuplicateKey));
         // etcd lets a nested transaction delete a key that an earlier nested transaction has put, but not the reverse.
-        let (put_node, delete_node) = (node(vec![put("x")], vec![]), node(vec![delete("x", "")], vec![]));
+        let put_node = node(vec![put("x")], vec![]);
+        let delete_node = node(vec![delete("x", "")], vec![]);
         let nest_both = |first: &Node, second: &Node| {
             vec![node(vec![Step::Node(1), Step::Node(2)], vec![]), first.clone(), second.clone()]
         };

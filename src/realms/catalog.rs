@@ -217,7 +217,8 @@ impl Realm for Catalog {
     }
 
     fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>) {
-        let (mut expired_timers, remaining_limit) = (Vec::new(), limit.saturating_sub(out.len()));
+        let mut expired_timers = Vec::new();
+        let remaining_limit = limit.saturating_sub(out.len());
         self.timers.expire_due(now, remaining_limit, |timer| expired_timers.push(timer));
         out.extend(expired_timers.drain(..).filter_map(|timer| Some((ops::EXPIRE, self.expire_payload(timer)?))));
         self.heartbeats.expire_due(now, limit.saturating_sub(out.len()), |timer| expired_timers.push(timer));

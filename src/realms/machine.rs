@@ -258,7 +258,8 @@ impl Machine {
     /// Warms the CPU cache for the first commands in `body`, a sequence of encoded commands. Returns how many bytes of `body` it
     /// covered.
     pub fn prefetch(&mut self, body: &[u8]) -> usize {
-        let (mut payloads, mut count) = ([&[][..]; PREFETCH_KEYS_MAX], 0);
+        let mut payloads = [&[][..]; PREFETCH_KEYS_MAX];
+        let mut count = 0;
         let mut rest = body;
         let mut kind = None;
         while count < PREFETCH_KEYS_MAX {

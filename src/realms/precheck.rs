@@ -67,7 +67,8 @@ pub(crate) fn decode_query(realm: u8, query: &[u8]) -> Option<Command<'_>> {
 impl Machine {
     pub(crate) fn precheck(&self, command: &Command<'_>, query_budget: &mut QueryBudget, out: &mut Vec<u8>) {
         let Envelope { realm, kind, session, request, .. } = command.envelope;
-        let (kv, mut buffer) = (self.kv(), Vec::new());
+        let kv = self.kv();
+        let mut buffer = Vec::new();
         query_budget.spend(2 + command.payload.len() / 64, 0);
         let is_core = realm == RealmId::Core as u8;
         let result = match self.core().find_request(session, request) {

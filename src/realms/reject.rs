@@ -115,7 +115,8 @@ fn replace_commands(commands: &[u8], reason: &[u8], rejection_count: impl Fn(&Co
         return None;
     }
     let mut out = Vec::with_capacity(commands.len());
-    let (mut rest, mut offset) = (commands, 0);
+    let mut rest = commands;
+    let mut offset = 0;
     while let Some(command) = Command::decode(&mut rest) {
         let end = commands.len() - rest.len();
         match rejection_count(&command) {

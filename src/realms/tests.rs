@@ -22,7 +22,8 @@ pub fn command(kind: u8, payload: &[u8]) -> Command<'_> {
 
 /// Applies a command completely. Returns its effects and the number of turns.
 pub fn apply_all_turns(realm: &mut impl Realm, ctx: ApplyContext, command: Command<'_>) -> (Effects, u32) {
-    let (mut effects, mut turns) = (Effects::new(true), 1);
+    let mut effects = Effects::new(true);
+    let mut turns = 1;
     while realm.apply(&ctx, &command, &mut effects) == Progress::Pending {
         turns += 1;
     }
@@ -44,7 +45,8 @@ pub fn due_commands(realm: &mut impl Realm, now_ms: u64) -> Vec<(u8, Vec<u8>)> {
 /// Copies the tables of one realm into another, record by record, as loading a snapshot does.
 pub fn copy_tables(source: &impl Realm, target: &mut impl Realm) {
     for (table, copy) in source.tables().iter().zip(target.tables_mut()) {
-        let (mut frozen_table, mut builder) = (table.freeze(), Builder::new());
+        let mut frozen_table = table.freeze();
+        let mut builder = Builder::new();
         while let Some((key, value)) = frozen_table.next() {
             builder.push(&key.to_vec(), value).unwrap();
         }
@@ -86,8 +88,10 @@ impl LeafReader for MemoryDisk {
 impl MemoryDisk {
     /// Writes a checkpoint of `table` to a new disk, and evicts all leaves.
     pub fn evict(table: &mut Table) -> Arc<MemoryDisk> {
-        let (mut parts, mut index) = (SingleTable(table), CheckpointIndex::new(EXTENT_BYTES));
-        let (mut saved_tables, mut bytes) = (SavedTables::default(), Vec::new());
+        let mut parts = SingleTable(table);
+        let mut index = CheckpointIndex::new(EXTENT_BYTES);
+        let mut saved_tables = SavedTables::default();
+        let mut bytes = Vec::new();
         let mut writer = CheckpointWriter::begin(&mut index, saved_tables.begin_checkpoint(&mut parts), 1, u64::MAX);
         while saved_tables.can_collect(&parts) {
             writer.on_changed(saved_tables.collect(&mut parts).unwrap());
@@ -99,7 +103,8 @@ impl MemoryDisk {
                 _ => {}
             }
         }
-        let (disk, mut cold) = (Arc::new(MemoryDisk { bytes, bytes_read: 0.into() }), ColdLeaves::default());
+        let disk = Arc::new(MemoryDisk { bytes, bytes_read: 0.into() });
+        let mut cold = ColdLeaves::default();
         saved_tables.commit(&mut parts, Some(disk.clone()));
         (0..2).for_each(|_| while !saved_tables.find_cold(&mut parts, &mut cold) {});
         index.locate(&mut cold);

@@ -108,7 +108,8 @@ impl Replica {
         if is_vote_request || matches!(msg, Msg::MembershipRequest) {
             self.send_membership(sender.id);
         }
-        let (index, required_role) = (local_position.1, if is_vote_request { "a voter" } else { "a member" });
+        let index = local_position.1;
+        let required_role = if is_vote_request { "a voter" } else { "a member" };
         self.reject(now, sender, || {
             format!("it is not {required_role} in the configuration at {index}; if it was removed or its disk replaced, stop it")
         })
@@ -165,7 +166,8 @@ impl Replica {
     /// without this node. Advertisements from non-members are ignored, because under `quorate etcd` a forged one would terminate
     /// the process.
     pub(super) fn detect_removal(&mut self) {
-        let (self_id, local_position) = (self.member_id(), self.config_position());
+        let self_id = self.member_id();
+        let local_position = self.config_position();
         let confirms_removal = |voter: &Member| {
             self.incarnations
                 .advertised(voter.member_id())
@@ -198,7 +200,8 @@ impl Replica {
     /// The position of the newest configuration. A configuration that the base snapshot covers gets the snapshot's
     /// epoch, because no later batch in any log has an older epoch.
     pub(super) fn config_position(&self) -> ConfigPosition {
-        let (index, base) = (self.log.config_index(), self.log.base());
+        let index = self.log.config_index();
+        let base = self.log.base();
         let epoch = if index > base.index { self.log.epoch(index) } else { None };
         (epoch.unwrap_or(base.epoch), index)
     }
@@ -222,7 +225,8 @@ impl Replica {
     ) {
         let self_id = self.member_id();
         let excludes_self = !config.contains(self_id);
-        let (role, trusted_config) = (config.role(sender), self.is_active_member(sender).then(|| config.clone()));
+        let role = config.role(sender);
+        let trusted_config = self.is_active_member(sender).then(|| config.clone());
         let advertised = AdvertisedConfig { position, role, config: trusted_config, excludes_self };
         self.incarnation_state(sender).advertised = Some(advertised);
         self.detect_removal();

@@ -232,7 +232,8 @@ impl Replica {
             return Some(msg);
         }
         self.timestamp_lease_contact(now);
-        let (from, is_member) = (sender.id, self.register_sender(sender, &msg));
+        let from = sender.id;
+        let is_member = self.register_sender(sender, &msg);
         match msg {
             Msg::PreVote { epoch, last_entry } => self.on_pre_vote(now, from, epoch, last_entry),
             Msg::Vote(vote) => self.on_vote(now, sender, vote),

@@ -59,7 +59,8 @@ impl Replica {
 
     /// Describes the local log for a vote response.
     pub(super) fn log_report(&self) -> LogReport {
-        let (first_unknown, is_torn) = (self.log.first_unknown(), self.log.is_first_torn());
+        let first_unknown = self.log.first_unknown();
+        let is_torn = self.log.is_first_torn();
         LogReport {
             last_entry: self.last_entry(),
             first_unknown,
@@ -125,7 +126,8 @@ impl Replica {
                     format!("node {id} has lost the checkpoint at the start of its log")
                 }
                 Some(LogReport { last_entry, .. }) => {
-                    let (last_index, epoch) = (last_entry.index, last_entry.epoch);
+                    let last_index = last_entry.index;
+                    let epoch = last_entry.epoch;
                     format!("the log of node {id} ends at batch {last_index} of epoch {epoch}, behind the other logs")
                 }
             })

@@ -187,7 +187,8 @@ impl Replica {
         let verified_index = self.follower.verified_index();
         let received =
             self.log.first_unknown().map_or(verified_index, |lost_index| lost_index.prev().min(verified_index));
-        let (epoch, read_round) = (self.promised(), self.follower.read_round());
+        let epoch = self.promised();
+        let read_round = self.follower.read_round();
         let durable = self.durable().min(received);
         let snapshot = self.snapshot_index();
         let lease_ms = self.lease_ms();
@@ -208,7 +209,8 @@ impl Replica {
         let State::Follower { leader: Some(leader) } = self.state else { return };
         let hint = self.log.first_unknown().map_or(self.log.last_index(), Index::prev);
         let hint_epoch = self.log.epoch(hint).unwrap_or_default();
-        let (epoch, read_round) = (self.promised(), self.follower.read_round());
+        let epoch = self.promised();
+        let read_round = self.follower.read_round();
         self.send(leader, Msg::AppendRejected { epoch, read_round, hint, hint_epoch });
     }
 }

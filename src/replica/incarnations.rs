@@ -91,7 +91,8 @@ impl Replica {
 
     /// The state that this node presents when it connects.
     pub fn peer_state(&self) -> PeerState {
-        let (promised, max_level) = (self.promise.durable_epoch(), self.options.max_level);
+        let promised = self.promise.durable_epoch();
+        let max_level = self.options.max_level;
         PeerState { boot: self.boot(), promised, last_index: self.last_index(), max_level }
     }
 
@@ -173,7 +174,8 @@ impl Replica {
             && let Some(peer) = self.peer_mut(node.id)
             && peer.incarnation != Some(node.incarnation)
         {
-            let (next_index, now) = (peer.next_index, peer.last_contact);
+            let next_index = peer.next_index;
+            let now = peer.last_contact;
             peer.reset(next_index, now);
             peer.incarnation = Some(node.incarnation);
         }

@@ -155,7 +155,9 @@ impl Replica {
         let epoch = self.promised();
         let Some(install) = self.install.as_mut().filter(|install| install.phase == Phase::Fetching) else { return };
         let Some(since) = install.local_index else { return };
-        let (to, index, mut offsets) = (install.from, install.base.index, Vec::new());
+        let to = install.from;
+        let index = install.base.index;
+        let mut offsets = Vec::new();
         while (install.requested_offset - install.offset) / PART_BYTES as u64 + install.unwritten_part_count
             < PARTS_IN_FLIGHT_MAX
         {
@@ -272,7 +274,8 @@ impl Replica {
             self.rebase(now, base);
             self.report_log_end();
         } else {
-            let (config, config_index) = (install.config.clone(), install.config_index);
+            let config = install.config.clone();
+            let config_index = install.config_index;
             let epoch = self.promised();
             self.effects.push(Effect::Store(StoreIn::ResetLog { epoch, base, config, config_index }));
         }

@@ -34,7 +34,8 @@ impl Replica {
     }
 
     fn check_cheap_invariants(&self) -> Result<(), &'static str> {
-        let (log, last_index) = (&self.log, self.log.last_index());
+        let log = &self.log;
+        let last_index = self.log.last_index();
 
         // The commit index lies within the log, and the durable prefix has no gap.
         check(self.commit <= last_index, "the commit index is beyond the log")?;
@@ -77,7 +78,8 @@ impl Replica {
         // Consecutive configurations differ by at most one voter.
         let is_complete = log.first_unknown().is_none(); // A lost slot may hide a change.
         for pair in log.configs().windows(2).filter(|_| is_complete) {
-            let (before, after) = (&pair[0].1, &pair[1].1);
+            let before = &pair[0].1;
+            let after = &pair[1].1;
             let has_members = !before.members().is_empty(); // A new node starts without members.
             check(!has_members || after.can_follow(before), "two voters changed at once")?;
         }

@@ -354,7 +354,9 @@ impl Replica {
         if self.is_stateless() && !self.transfer_to_stateful_node(now) {
             return self.become_follower(now, None);
         }
-        let (durable, commit, last_index) = (self.durable(), self.commit, self.log.last_index());
+        let durable = self.durable();
+        let commit = self.commit;
+        let last_index = self.log.last_index();
         let is_sending_snapshot = self.peers.iter().any(|peer| matches!(peer.mode, ReplicationMode::Snapshot(_)));
         let State::Leader(state) = &mut self.state else { return };
         // Step down if the followers respond but nothing commits. For example, their logs may be too full for the batches that
@@ -389,7 +391,8 @@ impl Replica {
             && let Some(transferee) = self.best_transferee()
             && self.peer(transferee).is_some_and(|peer| peer.match_index > index)
         {
-            let (first_unwritten, waited_ms) = (index.next(), now.since(since).as_millis());
+            let first_unwritten = index.next();
+            let waited_ms = now.since(since).as_millis();
             self.effects.push(Effect::Log(format!(
                 "batch {first_unwritten} has waited {waited_ms} ms for this disk, the election timeout is {} ms; \
                  transferring leadership to node {transferee}. Check the device under the data directory",
@@ -449,9 +452,11 @@ impl Replica {
     /// A follower receives new batches even if its disk is slow, so that its clients see a write as soon as it commits.
     /// Its unwritten bytes are still limited, because they occupy memory.
     fn send_batches(&mut self, now: Nanos, peer_index: usize, needs_response: bool) -> bool {
-        let (bytes_max, count_max) = (self.options.window_bytes, self.options.window_count);
+        let bytes_max = self.options.window_bytes;
+        let count_max = self.options.window_count;
         let peer = &self.peers[peer_index];
-        let (mut bytes, mut batches) = (0, Vec::new());
+        let mut bytes = 0;
+        let mut batches = Vec::new();
         let mut next_index = peer.next_index;
         while let Some(batch) = self.log.batch(next_index).or_else(|| peer.prefetched_batch(next_index)) {
             let length = batch.block().len();
@@ -505,8 +510,10 @@ impl Replica {
             epoch: self.log.epoch(index).expect("a leader's log has no unknown slots"),
             chain: self.log.chain(index).expect("a leader's log has no unknown slots"),
         };
-        let (epoch, commit) = (self.promised(), self.commit);
-        let (recyclable, min_match) = (self.recyclable(), self.min_match());
+        let epoch = self.promised();
+        let commit = self.commit;
+        let recyclable = self.recyclable();
+        let min_match = self.min_match();
         let append = Append { epoch, read_round, commit, prev, recyclable, min_match, needs_response, batches };
         self.send(to, Msg::Append(append));
         let peer = &mut self.peers[peer_index];
@@ -518,7 +525,8 @@ impl Replica {
     }
 
     fn maybe_send_timeout_now(&mut self, now: Nanos) {
-        let (last_index, epoch) = (self.log.last_index(), self.promised());
+        let last_index = self.log.last_index();
+        let epoch = self.promised();
         let State::Leader(state) = &mut self.state else { return };
         let Some((transferee, deadline)) = state.transferee else { return };
         if self.peers.iter().any(|peer| peer.id == transferee && peer.match_index == last_index && peer.is_connected) {

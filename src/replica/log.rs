@@ -96,7 +96,8 @@ impl Log {
     pub fn tail_len_within(&self, max_count: u64, bytes: u64) -> u64 {
         let fits =
             |count: u64| self.bytes_between(Index(self.last_index().0 - count), self.last_index()) as u64 <= bytes;
-        let (mut low, mut high) = (0, max_count.min(self.slots.len() as u64));
+        let mut low = 0;
+        let mut high = max_count.min(self.slots.len() as u64);
         if fits(high) {
             return high;
         }

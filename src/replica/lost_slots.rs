@@ -62,7 +62,8 @@ impl Replica {
         let prior_config_index = self.log.config_for(lost_index.prev()).0;
         // Any of these configurations may have committed the lost batch.
         let possible_voters = || self.log.configs_since(lost_index.prev()).flat_map(Membership::voters);
-        let (self_id, is_locally_torn) = (self.member_id(), self.log.is_first_torn());
+        let self_id = self.member_id();
+        let is_locally_torn = self.log.is_first_torn();
         let has_no_unsent_copy = |response: &VoterResponse| {
             is_conclusive(response) || !matches!(response.slot, None | Some(SlotReport::Present))
         };

@@ -487,14 +487,16 @@ impl Msg {
                 hint_epoch: reader.epoch()?,
             },
             8 => {
-                let (epoch, is_leader) = (reader.epoch()?, reader.bool()?);
+                let epoch = reader.epoch()?;
+                let is_leader = reader.bool()?;
                 let base = Base {
                     index: reader.index()?,
                     epoch: reader.epoch()?,
                     chain: Chain(reader.u128()?),
                     ticks: Nanos(reader.u64()?),
                 };
-                let (length, config_index) = (reader.u64()?, reader.index()?);
+                let length = reader.u64()?;
+                let config_index = reader.index()?;
                 let config = Membership::decode(&mut reader.0)?;
                 Msg::SnapshotOffer { epoch, is_leader, base, length, config, config_index }
             }

@@ -260,7 +260,8 @@ impl Replica {
 
     /// Updates the list of peers when the configurations in force change.
     pub(super) fn update_peers(&mut self, now: Nanos) {
-        let (committed_index, newest_index) = (self.log.config_for(self.commit).0, self.log.config_index());
+        let committed_index = self.log.config_for(self.commit).0;
+        let newest_index = self.log.config_index();
         let version =
             Some((committed_index, newest_index, self.stats.installs, self.admission.newest_advertised_index()));
         if self.peers.config_version == version {

@@ -69,7 +69,8 @@ impl Replica {
             return Err(ProposeError::TooManySteps);
         }
         // Check that all steps are possible, except whether a learner will catch up, which cannot be known yet.
-        let (mut config, mut can_check_quorum) = (self.config().clone(), true);
+        let mut config = self.config().clone();
+        let mut can_check_quorum = true;
         for step in &steps {
             let next_config = apply_step(&config, step, |_| Some(Incarnation(u64::MAX)))?;
             if !next_config.can_follow(&config) {

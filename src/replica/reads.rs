@@ -101,9 +101,11 @@ impl Replica {
         if state.reads.is_empty() {
             return;
         }
-        let (mut reads, node_id) = (std::mem::take(&mut state.reads), self.options.node_id);
+        let mut reads = std::mem::take(&mut state.reads);
+        let node_id = self.options.node_id;
         let confirmed_round = |requester: MemberId| self.quorum_read_round(requester, |peer| peer.read_round_acked);
-        let (mut confirmed_reads, mut lease_read_count) = (Vec::new(), 0);
+        let mut confirmed_reads = Vec::new();
+        let mut lease_read_count = 0;
         let mut last_requester_round = (self.member_id(), confirmed_round(self.member_id()));
         reads.retain(|read| {
             if last_requester_round.0 != read.from {

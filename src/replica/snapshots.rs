@@ -230,7 +230,8 @@ impl Replica {
 
     /// Offers a snapshot to a follower that needs batches that are no longer in the log.
     pub(super) fn offer_snapshot(&mut self, now: Nanos, peer_index: usize) {
-        let (base, up_to) = (self.log.base(), self.quorum_snapshot_index(Some(self.peers[peer_index].id)));
+        let base = self.log.base();
+        let up_to = self.quorum_snapshot_index(Some(self.peers[peer_index].id));
         let newest_base = self.snapshots.newest(|snapshot| snapshot.index <= up_to && snapshot.index >= base.index);
         let base = newest_base.unwrap_or(base);
         self.peers[peer_index].begin_snapshot(base.index, now);
@@ -261,7 +262,8 @@ impl Replica {
 
     fn send_snapshot_offer(&mut self, to: NodeId, base: Base) {
         let (config_index, config) = self.log.config_of_snapshot(base.index).clone();
-        let (epoch, is_leader) = (self.promised(), self.is_leader());
+        let epoch = self.promised();
+        let is_leader = self.is_leader();
         self.send(to, Msg::SnapshotOffer { epoch, is_leader, base, length: DELTA_LENGTH, config, config_index });
     }
 

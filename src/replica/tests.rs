@@ -318,7 +318,8 @@ fn intact_slots(batches: &[Batch]) -> Vec<(Option<BatchHeader>, SlotState)> {
 /// The recovered state of node `id` in a cluster of `voter_count` voters. The node has promised epoch 1, and its log has the
 /// slots in `headers`.
 fn recovered_state(id: u8, voter_count: u8, headers: Vec<(Option<BatchHeader>, SlotState)>) -> RecoveredState {
-    let (config, incarnation) = (Membership::with_voters(voter_count), member_id(id).incarnation);
+    let config = Membership::with_voters(voter_count);
+    let incarnation = member_id(id).incarnation;
     let hard_state = HardState { promised: Epoch(1), config, incarnation, ..HardState::default() };
     RecoveredState { hard_state, headers, ..RecoveredState::default() }
 }
@@ -379,7 +380,8 @@ fn vote_request(epoch: Epoch, last_entry: LastEntry, is_transfer: bool) -> Msg {
 
 /// Builds a snapshot offer from the leader of epoch 1, with the initial configuration of three voters.
 fn snapshot_offer(base: Base) -> Msg {
-    let (epoch, config) = (Epoch(1), Membership::with_voters(3));
+    let epoch = Epoch(1);
+    let config = Membership::with_voters(3);
     Msg::SnapshotOffer { epoch, is_leader: true, base, length: DELTA_LENGTH, config, config_index: Index(0) }
 }
 

@@ -143,7 +143,8 @@ async fn serve(listener: Option<net::TcpListener>, server: Rc<Server>) {
         if !descriptors::is_allowed(&stream, Purpose::Cluster) {
             continue;
         }
-        let (server, admission) = (server.clone(), admission.clone());
+        let server = server.clone();
+        let admission = admission.clone();
         spawn_local(async move { transport::serve(server, admission.admit(), stream, from).await });
     }
 }

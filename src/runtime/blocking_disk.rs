@@ -139,7 +139,8 @@ impl TempFile for UnnamedFile {
     }
 
     fn discard(&self, offset: u64, len: usize) -> bool {
-        let (flags, len) = (FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, len.next_multiple_of(PAGE) as u64);
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        let len = len.next_multiple_of(PAGE) as u64;
         let is_freed = self.0.as_ref().is_some_and(|file| rustix::fs::fallocate(file, flags, offset, len).is_ok());
         if is_freed {
             [&self.1, &TEMP_FILE_BYTES].iter().for_each(|total| _ = total.fetch_sub(len, Ordering::Relaxed));

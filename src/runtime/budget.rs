@@ -39,7 +39,8 @@ pub(crate) fn thread_limit() -> u64 {
 
 /// Returns the limit that a cgroup controller sets for this process. `v1_file` is the limit's file in version 1 of cgroups.
 fn cgroup_limit(read: impl Fn(&Path) -> Option<String>, controller: &str, v1_file: &str) -> u64 {
-    let (mut min_limit, v2_file) = (u64::MAX, format!("{controller}.max"));
+    let mut min_limit = u64::MAX;
+    let v2_file = format!("{controller}.max");
     for line in read(Path::new("/proc/self/cgroup")).unwrap_or_default().lines() {
         let (mount, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
             [_, "", group] => ("", &v2_file[..], group),

@@ -118,7 +118,8 @@ mod tests {
     fn survives(from: impl Fn(u32) -> String, logs_in: impl Fn(u32) -> bool) -> bool {
         let mut table = ClientTable::new(64);
         (0..1000).all(|slot| {
-            let (conn, evicted) = (ConnId { slot, generation: 0 }, (slot >= 64).then(|| table.evict().unwrap()));
+            let conn = ConnId { slot, generation: 0 };
+            let evicted = (slot >= 64).then(|| table.evict().unwrap());
             table.insert(conn, if slot == 100 { "10.0.0.1".parse() } else { from(slot).parse() }.unwrap());
             if logs_in(slot) {
                 table.mark_authenticated(conn);

@@ -280,7 +280,8 @@ impl Args {
             (Some(cert), Some(key), Some(_)) => Some((cert, key)),
             _ => return Err(config_error("move-tls-cert", "give it together with move-tls-key and move-tls-ca")),
         };
-        let (servers, user_file) = (self.move_servers.as_deref().unwrap_or_default(), self.move_user.clone());
+        let servers = self.move_servers.as_deref().unwrap_or_default();
+        let user_file = self.move_user.clone();
         let tls = self.move_tls_ca.clone().map(|ca| (ca, client_cert));
         let source = quorate_mover::Config::new(
             self.move_from.as_deref(),
@@ -360,7 +361,8 @@ impl Args {
         let permissions = self.permissions(admin, tls.as_ref().map(|(_, clients)| *clients))?;
         let data_dir = self.data.clone().unwrap_or_else(|| "./quorate-data".into());
         let data_dir = quorate_base::local_path(data_dir).map_err(|error| config_error("data", error.to_string()))?;
-        let (has_tls, door_args) = (tls.is_some(), self.doors.per_door());
+        let has_tls = tls.is_some();
+        let door_args = self.doors.per_door();
         let node_settings = NodeSettings { id: NodeId(node), data_dir: &data_dir, peer, has_tls, doors: &door_args };
         let (mut listen, doors) = self.doors.validate(&node_settings)?;
         listen.extend(peer.map(|address| (Listener::PEERS, address)));

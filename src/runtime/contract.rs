@@ -110,8 +110,8 @@ impl TestStage {
         assert!(spare_buffer.is_empty(), "the returned buffer is not empty");
         state.is_sending = true;
         // Large input is echoed as a mix of copied and shared slices.
-        let (page, mut buffer) =
-            (SharedBytes::from(std::mem::take(&mut state.received)), SendBuffer::from(spare_buffer));
+        let page = SharedBytes::from(std::mem::take(&mut state.received));
+        let mut buffer = SendBuffer::from(spare_buffer);
         page.chunks(16_500).flat_map(|chunk| chunk.chunks(16_400)).for_each(|bytes| buffer.append(bytes, Some(&page)));
         ports.send_vectored(conn, buffer);
     }
@@ -328,7 +328,8 @@ fn bytes_come_back_in_order_also_when_sends_are_partial() {
         let bytes = random_bytes(1, 8 << 20);
         std::thread::scope(|s| {
             for n in 0..4 {
-                let (bytes, echo) = (&bytes, harness.echo);
+                let bytes = &bytes;
+                let echo = harness.echo;
                 s.spawn(move || round_trip(echo, &bytes[..bytes.len() >> n]));
             }
         });
@@ -398,7 +399,8 @@ fn a_connection_closes_right_after_a_short_final_message() {
         let time_close = || {
             let mut stream = connect(harness.closing);
             stream.write_all(&[1]).unwrap();
-            let (mut received, started_at) = (Vec::new(), Instant::now());
+            let mut received = Vec::new();
+            let started_at = Instant::now();
             stream.read_to_end(&mut received).unwrap();
             assert_eq!(received.len(), 100);
             started_at.elapsed()

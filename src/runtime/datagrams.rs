@@ -47,7 +47,8 @@ impl DatagramSockets {
         for buf in self.receive_buffer.chunks_exact_mut(DATAGRAM_BYTES_MAX) {
             batch.add(RawAddr::EMPTY, LocalAddr::for_receive(), buf.as_mut_ptr(), DATAGRAM_BYTES_MAX);
         }
-        let (fd, headers) = (self.fd(index), batch.headers());
+        let fd = self.fd(index);
+        let headers = batch.headers();
         let length = headers.len() as u32;
         // SAFETY: each header points to an address and to a slice of `receive_buffer`, which all outlive the call.
         let count = unsafe { libc::recvmmsg(fd, headers.as_mut_ptr(), length, libc::MSG_DONTWAIT, null_mut()) };
@@ -85,7 +86,8 @@ impl DatagramSockets {
             }
             let mut unsent_headers = batch.headers();
             while !unsent_headers.is_empty() {
-                let (headers, length) = (unsent_headers.as_mut_ptr(), unsent_headers.len() as u32);
+                let headers = unsent_headers.as_mut_ptr();
+                let length = unsent_headers.len() as u32;
                 let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
                 // SAFETY: each header points to an address and to bytes that outlive the call, which only reads them.
                 let sent_count = unsafe { libc::sendmmsg(self.fd(index), headers, length, flags) };
@@ -107,7 +109,8 @@ struct MessageBatch {
 
 impl MessageBatch {
     fn new() -> MessageBatch {
-        let (remote, local) = ([const { RawAddr::EMPTY }; BATCH_MAX], [LocalAddr::ANY; BATCH_MAX]);
+        let remote = [const { RawAddr::EMPTY }; BATCH_MAX];
+        let local = [LocalAddr::ANY; BATCH_MAX];
         // SAFETY: both structs consist of integers and raw pointers, for which zero is valid.
         let (iovecs, headers) = unsafe { (zeroed(), zeroed()) };
         MessageBatch { remote, local, iovecs, headers, count: 0 }

@@ -345,7 +345,8 @@ impl DataDir {
     }
 
     fn write_zeroed(&self, file: ports::File, len: u64, fill: Fill) -> io::Result<Duration> {
-        let (final_path, temp_path) = (self.path_of(file), self.temp_path(file));
+        let final_path = self.path_of(file);
+        let temp_path = self.temp_path(file);
         let temp_file = open_with_retry(private_options().truncate(true).custom_flags(self.direct_flag), &temp_path)?;
         late_writes::lock_for_writing(&temp_file)?;
         self.pacer().created_bytes.fetch_add(len, std::sync::atomic::Ordering::Relaxed);
@@ -507,7 +508,8 @@ mod tests {
     #[test]
     fn no_space_is_reserved_beyond_the_end_of_a_page_file() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let (dir, files) = (DataDir::open(temp_dir.path()).unwrap(), [0, 1].map(ports::File::Pages));
+        let dir = DataDir::open(temp_dir.path()).unwrap();
+        let files = [0, 1].map(ports::File::Pages);
         dir.create(files[0], 3 << 20).unwrap();
         dir.reserve_pages(3 << 20, 4 << 20).unwrap();
         dir.create(files[1], 0).unwrap();

@@ -39,7 +39,8 @@ pub fn space_per_node(dir: &Path, node_count: u64) -> io::Result<u64> {
 /// Returns `used_bytes` plus the free space of the file system, minus the reserve (see `RESERVE_BYTES`).
 fn usable_bytes(dir: &Path, used_bytes: u64) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(dir)?;
-    let (free_bytes, total_bytes) = (stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize);
+    let free_bytes = stat.f_bavail * stat.f_frsize;
+    let total_bytes = stat.f_blocks * stat.f_frsize;
     Ok((free_bytes + used_bytes).saturating_sub((total_bytes / 32).clamp(*RESERVE_BYTES.start(), *RESERVE_BYTES.end())))
 }
 
@@ -108,7 +109,8 @@ pub fn for_existing_directory(config: &Config, disk: &mut impl BlockingDisk) -> 
 pub fn watch(config: &Config, dir: Arc<DataDir>, params: Params, volume: Arc<VolumeStats>) -> io::Result<()> {
     let page_file_bytes =
         params.extent_bytes() * u64::from(quorate_journal::pages::slots_per_file(params.extent_bytes()));
-    let (configured_limit, mut reserved_at) = (config.disk_limit, None);
+    let configured_limit = config.disk_limit;
+    let mut reserved_at = None;
     if let Some(limit) = configured_limit {
         dir.disk_limit.get_or_init(|| limit);
     }
@@ -148,7 +150,8 @@ pub fn measure_error(config: &Config, error: io::Error) -> StartError {
 }
 
 fn too_small_error(config: &Config, available_bytes: u64, error: LimitTooSmall) -> StartError {
-    let (available_mib, required_mib) = (available_bytes >> 20, error.required_bytes.div_ceil(1 << 20));
+    let available_mib = available_bytes >> 20;
+    let required_mib = error.required_bytes.div_ceil(1 << 20);
     StartError::DiskTooSmall { dir: config.data_dir.display().to_string(), available_mib, required_mib }
 }
 

@@ -124,8 +124,11 @@ impl EventLoop {
     }
 
     fn serve<S: StageGroup>(&mut self, buffers: &mut BufferPool, stage_group: &mut S) {
-        let (mut completions, mut is_stopping) = (Vec::new(), false);
-        let (mut quiet_rounds, mut last_round_at, mut round) = (0, Nanos(0), RoundTimer::default());
+        let mut completions = Vec::new();
+        let mut is_stopping = false;
+        let mut quiet_rounds = 0;
+        let mut last_round_at = Nanos(0);
+        let mut round = RoundTimer::default();
         loop {
             if self.waker.mark_awake() {
                 stage_group.on_wake();
@@ -158,7 +161,8 @@ impl EventLoop {
             };
             if is_idle && self.busy_poll > Nanos(0) {
                 let Some(time) = self.spin(deadline, buffers, &mut completions) else { continue };
-                (now, quiet_rounds) = (time, 0);
+                now = time;
+                quiet_rounds = 0;
             }
             if is_idle && self.waker.try_sleep() {
                 let timeout = if deadline == Nanos::MAX { deadline } else { deadline.since(now) };
@@ -234,7 +238,8 @@ impl EventLoop {
     /// Waits up to `SHUTDOWN_TIMEOUT` for pending sends and disk operations. Then waits until the kernel no longer uses any of
     /// the loop's buffers.
     fn shut_down<S: StageGroup>(&mut self, buffers: &mut BufferPool, stage_group: &mut S) {
-        let (deadline, mut completions) = (clock::now().plus(SHUTDOWN_TIMEOUT), Vec::new());
+        let deadline = clock::now().plus(SHUTDOWN_TIMEOUT);
+        let mut completions = Vec::new();
         loop {
             self.waker.mark_awake();
             self.process_events(&mut completions, buffers, stage_group);

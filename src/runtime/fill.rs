@@ -35,7 +35,8 @@ pub enum Fill {
 pub fn paced(pacer: &IoPacer, task: Task, operation: impl FnOnce() -> io::Result<()>) -> io::Result<Duration> {
     let started_at = clock::now();
     pacer.mark(task, Nanos::MAX);
-    let (result, now) = (operation(), clock::now());
+    let result = operation();
+    let now = clock::now();
     pacer.mark(task, now);
     let work = now.since(started_at);
     std::thread::sleep(Duration::from_nanos(work.plus(pacer.pause_after(now, work)).min(PAUSE_MAX).0));
@@ -46,8 +47,8 @@ impl Fill {
     /// Fills the first `len` bytes of a file that has no data. Returns the time that throttled writes need for all of them.
     pub fn apply(self, file: &File, len: u64, pacer: &IoPacer) -> io::Result<Duration> {
         let chunk_bytes = if self == Fill::Fast { FAST_FILL_CHUNK_BYTES } else { FILL_CHUNK_BYTES };
-        let (zeros, log_bytes_max) =
-            (BlockMut::zeroed(chunk_bytes.min(len as usize)).freeze(), pacer.log_bytes.read() + len / 2);
+        let zeros = BlockMut::zeroed(chunk_bytes.min(len as usize)).freeze();
+        let log_bytes_max = pacer.log_bytes.read() + len / 2;
         let mut write_time = Duration::ZERO;
         for offset in (0..len).step_by(chunk_bytes) {
             let is_urgent = self == Fill::Allocate || pacer.log_bytes.read() > log_bytes_max;

@@ -188,7 +188,9 @@ async fn run_loop<S: StageGroup>(setup: LoopSetup, mut stage_group: S) -> io::Re
         spawn_local(accept(listener_id, listener, ports.queue.clone())).detach();
     }
     (0..ports.datagrams.len()).for_each(|socket| ports.await_datagrams(socket));
-    let (waker, mut is_stopping, mut round) = (setup.waker, false, RoundTimer::default());
+    let waker = setup.waker;
+    let mut is_stopping = false;
+    let mut round = RoundTimer::default();
     loop {
         if waker.mark_awake() {
             stage_group.on_wake();
@@ -508,8 +510,8 @@ impl Executor {
     }
 
     fn open_file(&self, file: File) -> impl Future<Output = io::Result<Rc<DmaFile>>> + use<> {
-        let (files, dir) =
-            (self.files.clone(), self.dir.clone().expect("a loop that uses the disk has a data directory"));
+        let files = self.files.clone();
+        let dir = self.dir.clone().expect("a loop that uses the disk has a data directory");
         async move {
             if let Some(handle) = files.borrow().get(&file) {
                 return Ok(handle.clone());
@@ -581,7 +583,8 @@ impl Net for Executor {
     }
 
     fn dial(&mut self, token: u64, to: SocketAddr) {
-        let (queue, timeout) = (self.queue.clone(), self.dial_timeout);
+        let queue = self.queue.clone();
+        let timeout = self.dial_timeout;
         spawn_local(async move {
             let result = TcpStream::connect_timeout(to, timeout).await.map_err(io::Error::from);
             queue.push(Event::Dialled(token, result));

@@ -183,7 +183,8 @@ mod tests {
         let redirect = "HTTP/1.1 302 Found\r\nLocation: http://127.0.0.1:1/\r\nContent-Length: 2\r\n\r\nhi";
         let long_header = vec![("X-Long".into(), "x".repeat(20_000))];
         for (method, body, length) in [("GET", "", None), ("POST", "", Some(0)), ("GET", "abc", Some(3))] {
-            let (headers, request) = (long_header.clone(), HttpRequest::new(method, "a:1", "/b?c"));
+            let headers = long_header.clone();
+            let request = HttpRequest::new(method, "a:1", "/b?c");
             let request = HttpRequest { headers, body: body.into(), ..request };
             let (result, request_text) = exchange(&request, Limits::default(), redirect, "");
             assert_eq!(result.unwrap(), (302, b"hi".to_vec()));

@@ -118,7 +118,8 @@ impl KeyRing {
         let host_tls = config.host_tls.iter().flat_map(|host_tls| [&host_tls.clients, &host_tls.peers]).flatten();
         let options = host_tls.chain(config.tls.iter().map(|(options, _)| options));
         let files = options.flat_map(|options| options.files().map(Path::to_owned)).collect();
-        let (key_ring, config) = (self.clone(), config.clone());
+        let key_ring = self.clone();
+        let config = config.clone();
         Reloader::new(files, move || key_ring.reload(&config))
     }
 

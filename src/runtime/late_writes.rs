@@ -23,7 +23,9 @@ pub fn lock_for_writing(file: &File) -> io::Result<()> {
 
 /// Waits until no writer holds a lock on the file, then syncs it. Later reads return only data that would survive a power loss.
 pub fn wait_for_writers(path: &Path, timeout: Duration) -> io::Result<()> {
-    let (file, started_at, mut has_warned) = (File::open(path)?, Instant::now(), false);
+    let file = File::open(path)?;
+    let started_at = Instant::now();
+    let mut has_warned = false;
     loop {
         match file.try_lock() {
             // Closing the file would not release the lock while a newly forked child still has the descriptor.
@@ -60,7 +62,8 @@ fn lock_holder(file: &File) -> String {
     // Example line: `12: FLOCK  ADVISORY  READ 4711 fe:00:131 0 EOF`
     let owner = locks.lines().find_map(|line| {
         let mut words = line.split_whitespace().skip(4);
-        let (pid, file_id) = (words.next()?, words.next()?);
+        let pid = words.next()?;
+        let file_id = words.next()?;
         (file_id.rsplit(':').next()?.parse() == Ok(inode)).then_some(pid)
     });
     owner.map_or("an earlier process".to_owned(), |pid| format!("process {pid}"))

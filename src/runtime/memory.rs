@@ -112,7 +112,8 @@ fn prefault_loop() {
 /// 5.14 lacks `MADV_POPULATE_WRITE`. On such kernels, each page is faulted in when it is first used.
 fn prefault(start: usize, end: usize) {
     for address in (start..end).step_by(HUGE_PAGE_BYTES) {
-        let (address, length) = (address as *mut libc::c_void, HUGE_PAGE_BYTES.min(end - address));
+        let length = HUGE_PAGE_BYTES.min(end - address);
+        let address = address as *mut libc::c_void;
         // SAFETY: `MADV_POPULATE_WRITE` neither modifies nor unmaps memory.
         unsafe { libc::madvise(address, length, libc::MADV_POPULATE_WRITE) };
     }
@@ -130,7 +131,8 @@ mod tests {
     #[test]
     fn prefaulted_pages_are_resident_and_unmapped_pages_are_harmless() {
         const LENGTH: usize = 2 * HUGE_PAGE_BYTES + PAGE;
-        let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
+        let protection = libc::PROT_READ | libc::PROT_WRITE;
+        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
         // SAFETY: only this test uses the new memory, and no pointer into it is left when it is unmapped.
         unsafe {
             let memory = libc::mmap(std::ptr::null_mut(), LENGTH, protection, flags, -1, 0);

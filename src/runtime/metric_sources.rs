@@ -21,7 +21,9 @@ pub fn loop_metrics(name: String, counters: Arc<LoopCounters>) -> MetricsSource 
 
 /// Reports the counters of an edge and the latencies of its clients' operations.
 pub fn edge_metrics(edge_index: usize, edge: &Edge) -> MetricsSource {
-    let (edge_index, counters, latencies) = (edge_index.to_string(), edge.counters(), edge.latencies());
+    let edge_index = edge_index.to_string();
+    let counters = edge.counters();
+    let latencies = edge.latencies();
     Box::new(move |writer: &mut MetricsWriter| {
         counters.all().for_each(|metric| writer.metric("edge", metric, &[("edge", &edge_index)]));
         let help = "Time from the arrival of a request to its response.";

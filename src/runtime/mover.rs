@@ -221,8 +221,9 @@ impl Driver {
             IoRequest::Close { link } => drop(self.links.remove(&link)),
             IoRequest::Dial { link, server, is_grpc } => {
                 self.links.insert(link, Link::default());
-                let (config, waker, sender) =
-                    (self.resources.config.clone(), self.resources.waker.clone(), self.dial_results.0.clone());
+                let config = self.resources.config.clone();
+                let waker = self.resources.waker.clone();
+                let sender = self.dial_results.0.clone();
                 // Dial on a separate thread, because name resolution blocks.
                 let dial = move || {
                     let _ = sender.send((link, connect(&config, &config.source.servers[server], is_grpc)));
@@ -238,7 +239,8 @@ impl Driver {
     /// Sleeps until the deadline passes, the waker fires or a connection is ready. Returns the connections that may have input.
     fn wait(&self, deadline: Nanos) -> Vec<LinkId> {
         let waker = &self.resources.waker;
-        let (mut ids, mut fds) = (Vec::new(), vec![PollFd::from_borrowed_fd(waker.as_fd(), PollFlags::IN)]);
+        let mut ids = Vec::new();
+        let mut fds = vec![PollFd::from_borrowed_fd(waker.as_fd(), PollFlags::IN)];
         let mut has_buffered_input = false;
         for (id, link) in &self.links {
             let Some(socket) = &link.socket else { continue };

@@ -34,7 +34,8 @@ pub fn query_peer(target: &QueryTarget<'_>, query: &PeerQuery, timeout: Duration
     stream.set_write_timeout(Some(timeout))?;
     let mut socket = Socket::new(stream, target.host, target.tls)?;
     socket.write_all(&query.encode())?;
-    let (mut input, mut buf) = (Vec::new(), [0; 4096]);
+    let mut input = Vec::new();
+    let mut buf = [0; 4096];
     loop {
         let count = socket.read(&mut buf)?;
         input.extend_from_slice(&buf[..count]);

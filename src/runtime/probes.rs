@@ -141,7 +141,9 @@ impl Interrupter {
 fn run_probe(Probe { mut protocol, timeout, policy, cancel, on_done }: Probe) {
     let mut interrupter = Interrupter { cancel, socket: None, timer: None };
     let mut deadline = Instant::now() + Duration::from_nanos(timeout.0);
-    let (mut conn, mut step, mut buffer) = (Connection::None, protocol.on_event(Event::Started), vec![0; 16 << 10]);
+    let mut conn = Connection::None;
+    let mut step = protocol.on_event(Event::Started);
+    let mut buffer = vec![0; 16 << 10];
     while !interrupter.is_cancelled() {
         if protocol.is_long_running() {
             deadline = Instant::now() + Duration::from_nanos(timeout.0);
@@ -180,7 +182,8 @@ fn run_probe(Probe { mut protocol, timeout, policy, cancel, on_done }: Probe) {
 }
 
 fn response_event<'a>(response: &'a Response, body: &'a [u8]) -> Event<'a> {
-    let (status, reason) = (response.status().as_u16(), response.status().canonical_reason().unwrap_or_default());
+    let status = response.status().as_u16();
+    let reason = response.status().canonical_reason().unwrap_or_default();
     let location = response.headers().get("location").and_then(|value| str::from_utf8(value.as_bytes()).ok());
     Event::Response(HttpResponse { status, reason, location, body })
 }
@@ -343,7 +346,8 @@ fn run_program(
     command.args(program_args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     std::os::unix::process::CommandExt::process_group(&mut command, 0);
     let mut child = command.spawn().map_err(|error| io::Error::new(error.kind(), format!("{program}: {error}")))?;
-    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
     let spawn_reader = |pipe: Option<Box<dyn Read + Send>>| {
         spawn("probe-output", move || {
             let mut output = Vec::new();
@@ -410,7 +414,8 @@ mod tests {
 
     #[test]
     fn a_slow_tls_record_does_not_extend_the_timeout() {
-        let (listener, guard) = (TcpListener::bind("127.0.0.1:0").unwrap(), CancelGuard::default());
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let guard = CancelGuard::default();
         let port = listener.local_addr().unwrap().port();
         let tls = Some(TlsOptions { skip_verify: true, ..TlsOptions::default() });
         let endpoint = Endpoint { host: "127.0.0.1".into(), port, is_udp: false, tls };
@@ -425,7 +430,8 @@ mod tests {
 
     #[test]
     fn a_cancelled_probe_frees_its_thread() {
-        let (tcp, udp) = (TcpListener::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
+        let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
+        let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
         net::listen(&tcp, 0).unwrap(); // The first connection succeeds, and later ones hang.
         let connect = |is_udp| {
             let port = if is_udp { udp.local_addr() } else { tcp.local_addr() }.unwrap().port();
@@ -444,7 +450,8 @@ mod tests {
 
     #[test]
     fn a_background_process_does_not_extend_the_timeout() {
-        let (start, timeout) = (Instant::now(), Duration::from_millis(500));
+        let start = Instant::now();
+        let timeout = Duration::from_millis(500);
         let args = ["sh", "-c", "sleep 5 &"].map(String::from);
         assert!(run_program(&args, timeout, || start.elapsed() < timeout).is_err());
     }

@@ -117,7 +117,8 @@ mod tests {
         let write = |text: &str| std::fs::write(&file, text).unwrap();
         write("first");
         let loaded_text = Arc::new(Mutex::new("first".to_owned()));
-        let (path, target) = (file.clone(), loaded_text.clone());
+        let path = file.clone();
+        let target = loaded_text.clone();
         let mut reloader = Reloader::new(vec![file.clone()], move || match std::fs::read_to_string(&path).unwrap() {
             text if text == "bad" => Err("it is bad"),
             text => {

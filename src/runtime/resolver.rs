@@ -91,7 +91,8 @@ mod tests {
 
     #[test]
     fn a_host_added_during_a_refresh_does_not_wait_for_the_next_interval() {
-        let (resolver, started_at) = (Resolver::default(), std::time::Instant::now());
+        let resolver = Resolver::default();
+        let started_at = std::time::Instant::now();
         let host_count = resolver.0.refresh();
         resolver.resolve("localhost:7400");
         resolver.0.wait_for_new_host(host_count, testkit::TIMEOUT);

@@ -54,7 +54,8 @@ impl RoundTimer {
         }
         counters.long_iterations.add(1);
         if let Some(suppressed) = self.throttle.record(now, "long", ()) {
-            let (elapsed_ms, activity) = (elapsed.as_millis(), stage_group.describe_work());
+            let elapsed_ms = elapsed.as_millis();
+            let activity = stage_group.describe_work();
             tracing::warn!(suppressed, "a loop did not poll for I/O for {elapsed_ms} ms: {activity}");
         }
     }

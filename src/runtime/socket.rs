@@ -215,7 +215,8 @@ pub fn unacked_ms(fd: BorrowedFd<'_>) -> Option<u32> {
     let info = unsafe {
         let mut info: libc::tcp_info = zeroed();
         let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
-        let (info_ptr, name) = (&raw mut info, libc::TCP_INFO);
+        let info_ptr = &raw mut info;
+        let name = libc::TCP_INFO;
         if libc::getsockopt(fd.as_raw_fd(), libc::IPPROTO_TCP, name, info_ptr.cast(), &mut length) != 0 {
             return None;
         }

@@ -117,7 +117,8 @@ pub fn load_secrets(config: &Config) -> Result<Option<Secrets>, StartError> {
 
 /// Returns a `Reloader` that replaces the secrets when their file changes.
 pub fn secrets_reloader(config: &Config, secrets: &Secrets) -> Option<Reloader> {
-    let (path, secrets) = (config.peer_secret.as_ref()?.0.clone(), secrets.clone());
+    let path = config.peer_secret.as_ref()?.0.clone();
+    let secrets = secrets.clone();
     Some(Reloader::new(vec![path.clone()], move || -> Result<(), StartError> {
         let count = read_secrets(&path, |text| secrets.replace(text))?;
         tracing::info!("reloaded: {}, {count} peer secret(s)", path.display());

@@ -44,7 +44,9 @@ impl LoopThreads {
         build: impl FnOnce() -> S + Send + 'static,
         exit_result: impl FnOnce(S) -> Result<(), LoopError> + Send + 'static,
     ) -> io::Result<()> {
-        let (runtime, cpu, waker) = (self.runtime, spec.cpu, setup.waker.clone());
+        let runtime = self.runtime;
+        let cpu = spec.cpu;
+        let waker = setup.waker.clone();
         let body = move || {
             if let Some(cpu) = cpu {
                 pin_to_cpu(cpu);
@@ -137,7 +139,8 @@ pub fn wait_for_sighup(timeout: Duration) -> bool {
 }
 
 fn next_signal() -> libc::c_int {
-    let (set, mut signal) = (signal_set(&STOP_SIGNALS), 0);
+    let set = signal_set(&STOP_SIGNALS);
+    let mut signal = 0;
     // SAFETY: both pointers refer to live values.
     assert_eq!(unsafe { libc::sigwait(&set, &mut signal) }, 0);
     signal

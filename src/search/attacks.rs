@@ -58,8 +58,10 @@ fn attack(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage) ->
     let scanner = Scanner::new(Role::Tenant);
     let mut search = Search::new(cluster, coverage, args.seed, &[])?;
     let clients = Clients::start(targets.into());
-    let (started_at, mut restarted_at) = (Instant::now(), Instant::now());
-    let (mut rounds, mut replayed_bytes) = (0, 0);
+    let started_at = Instant::now();
+    let mut restarted_at = Instant::now();
+    let mut rounds = 0;
+    let mut replayed_bytes = 0;
     while !should_stop(started_at, args.seconds, search.coverage) {
         if restarted_at.elapsed().as_secs() >= args.restart_every {
             clients.expect_outage(OUTAGE_DURATION);

@@ -83,15 +83,16 @@ pub fn run(args: &Args) -> Result<()> {
 /// Replays the recordings. Returns the number of recordings in which a turn takes too much time or memory.
 fn replay(args: &Args) -> Result<usize> {
     // Recordings named on the command line are replayed completely. Those of the corpus stop at `recording::WORK_MAX`.
-    let (mut finding_count, turn_count_max) = (0, (!args.recordings.is_empty()).then_some(usize::MAX));
+    let mut finding_count = 0;
+    let turn_count_max = (!args.recordings.is_empty()).then_some(usize::MAX);
     for path in if args.recordings.is_empty() { corpus::files() } else { args.recordings.clone() } {
         let turns = corpus::read(&path)?.turns(turn_count_max, args.turn_limit());
         let longest_turn = turns.iter().max_by_key(|turn| turn.cpu_time).copied().unwrap_or_default();
         let peak_bytes = turns.iter().map(|turn| turn.peak_bytes).max().unwrap_or(0);
         let total_time: Duration = turns.iter().map(|turn| turn.cpu_time).sum();
         let has_failed = longest_turn.cpu_time > args.turn_limit() || peak_bytes > MEMORY_BYTES;
-        let (verdict, name) =
-            (if has_failed { "FAIL" } else { "ok  " }, path.file_stem().unwrap_or_default().display());
+        let verdict = if has_failed { "FAIL" } else { "ok  " };
+        let name = path.file_stem().unwrap_or_default().display();
         println!("{verdict} {name}: {longest_turn}; {total_time:.0?} in all, peak of {} MiB", peak_bytes >> 20);
         finding_count += usize::from(has_failed);
     }

@@ -110,7 +110,8 @@ impl<'a> World<'a> {
     fn new(seed: u64, is_tracing: bool, stats: &'a mut Stats) -> Result<World<'a>> {
         let mut rng = Rng::new(seed);
         let clusters = [new_cluster(1, rng.next_u64(), false)?, new_cluster(TARGET_ID, rng.next_u64(), true)?];
-        let (movers, clients) = (Movers::new(&clusters[TARGET]), clients::create_all(&mut rng));
+        let movers = Movers::new(&clusters[TARGET]);
+        let clients = clients::create_all(&mut rng);
         let (now, oracle, fault, next_fault_at) = Default::default();
         let phase = Phase::None;
         Ok(World { rng, now, clusters, movers, clients, oracle, fault, next_fault_at, phase, is_tracing, stats })

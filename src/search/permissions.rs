@@ -70,7 +70,8 @@ pub fn run(args: Args) -> Result<()> {
 
 /// Runs a search and prints its coverage. Fails if the search fails, or if it has not sent every call.
 pub fn with_coverage(search: impl FnOnce(&mut Coverage) -> Result<()>) -> Result<()> {
-    let (started_at, mut coverage) = (Instant::now(), Coverage::default());
+    let started_at = Instant::now();
+    let mut coverage = Coverage::default();
     let result = search(&mut coverage);
     println!("{coverage}");
     result.with_context(|| format!("after {:.1?}", started_at.elapsed()))?;

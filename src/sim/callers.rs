@@ -255,13 +255,15 @@ impl Callers {
         for path in tree.paths() {
             for code in [op::GET_DATA, op::GET_CHILDREN, op::GET_ACL] {
                 let record = [&(path.len() as u32).to_be_bytes()[..], path, &[0]].concat();
-                let (mut query, mut out) = (Vec::new(), Vec::new());
+                let mut query = Vec::new();
+                let mut out = Vec::new();
                 TreeQuery { session: 0, ids: ids.bytes(), opcode: code, record: &record }.write(&mut query);
                 read(&query, &mut out);
                 let expected = [&tree.zxid.to_be_bytes()[..], &tree.read(&query, tree.zxid)].concat();
                 if out != expected {
-                    let (path, actual, expected) =
-                        (path.escape_ascii(), abbreviate_bytes(&out), abbreviate_bytes(&expected));
+                    let path = path.escape_ascii();
+                    let actual = abbreviate_bytes(&out);
+                    let expected = abbreviate_bytes(&expected);
                     bail!("10: node {node} has {actual} at {path}, but the model has {expected}");
                 }
             }
@@ -386,7 +388,9 @@ impl World {
     /// Runs one step of a client.
     pub(super) fn step_caller(&mut self, client_id: usize) {
         let Some(mut callers) = self.callers.take() else { return };
-        let (now, members, phase) = (self.now, self.machines.members(), self.phase);
+        let now = self.now;
+        let members = self.machines.members();
+        let phase = self.phase;
         self.net.now = now;
         let Callers { slots, shared, think_time_us, .. } = &mut *callers;
         let slot = slots.get_mut(&client_id).expect("only existing clients have events");
@@ -396,7 +400,8 @@ impl World {
         let should_close = slot.client.conn().should_close;
         let rng = &mut slot.client.conn().rng;
         let pause = Nanos(1_000 * rng.between(*think_time_us / 2, *think_time_us));
-        let (should_dial, should_disconnect) = (rng.chance(0.3), phase == Phase::Faults && rng.chance(0.005));
+        let should_dial = rng.chance(0.3);
+        let should_disconnect = phase == Phase::Faults && rng.chance(0.005);
         let ignores_reply_target = rng.chance(0.1);
         let is_overdue = now.since(slot.client.conn().waiting_since) > RESPONSE_TIMEOUT && slot.client.is_waiting();
         // A write's outcome becomes unknown only when its server fetches a snapshot, which takes longer than `RESPONSE_TIMEOUT`.

@@ -148,7 +148,8 @@ impl Clients {
 
     /// Adds an unfinished operation to the history, and returns its position.
     fn record_operation(&mut self, now: Nanos, request: &Request) -> usize {
-        let (client, register) = (request.client as u32, request.register);
+        let client = request.client as u32;
+        let register = request.register;
         self.history.push(Operation { client, register, request: request.op, start: now.0, end: None, reply: None });
         self.history.len() - 1
     }
@@ -219,7 +220,9 @@ impl Clients {
                 self.acked_count += 1;
             }
             None => {
-                let (node, register, value) = (request.node, request.register, previous);
+                let node = request.node;
+                let register = request.register;
+                let value = previous;
                 self.local_reads.push(LocalRead { node, boot, register, value, revision });
             }
         }

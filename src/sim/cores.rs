@@ -201,7 +201,8 @@ impl World {
     }
 
     pub(super) fn small_swarm(rng: &mut Rng) -> SwarmConfig {
-        let (voter_count, has_etcd_clients) = (*rng.pick(&[1, 3]), rng.chance(0.3));
+        let voter_count = *rng.pick(&[1, 3]);
+        let has_etcd_clients = rng.chance(0.3);
         let is_small = |swarm: &SwarmConfig| swarm.voter_count == voter_count && swarm.params.segment_bytes < 1 << 20;
         SwarmConfig {
             has_etcd_clients,

@@ -279,7 +279,8 @@ impl VirtualDisk {
         }
         // The padding after a batch has no checksum and may be lost without harm.
         let significant_len = BatchHeader::decode(bytes).map_or(bytes.len(), |header| header.length as usize);
-        let (mut is_complete, mut has_written) = (true, false);
+        let mut is_complete = true;
+        let mut has_written = false;
         for (sector_index, sector) in bytes.chunks(SECTOR).enumerate() {
             let sector_offset = offset as usize + sector_index * SECTOR;
             if keeps_sector(sector_index) && sector_offset + sector.len() <= image.len() {

@@ -65,7 +65,8 @@ impl World {
         let node = *self.fault_rng.pick(&running_founders);
         let machine = &self.machines[node];
         let last_index = machine.replica().expect("the node is running").durable();
-        let (disk_serial, image) = (machine.disk.serial, machine.disk.capture_image());
+        let disk_serial = machine.disk.serial;
+        let image = machine.disk.capture_image();
         self.epilogue.backup = Some(DiskBackup { node, disk_serial, last_index, image });
         // Sometimes restart the node now. The cluster then sees a higher boot count than the backup's before the backup
         // is restored.
@@ -189,8 +190,11 @@ impl World {
     /// it. Returns false if nothing could be damaged.
     pub(super) fn lose_all_copies(&mut self) -> bool {
         let nodes = self.machines.members();
-        let (params, commit_index) = (self.swarm.params, self.oracles.commit_index());
-        let (mut low_index, mut high_index, mut logs) = (Index(0), commit_index, Vec::new());
+        let params = self.swarm.params;
+        let commit_index = self.oracles.commit_index();
+        let mut low_index = Index(0);
+        let mut high_index = commit_index;
+        let mut logs = Vec::new();
         for &node in &nodes {
             let disk = &mut self.machines[node].disk;
             let Ok(recovery) = journal::examine(disk, &params, expected_owner(node)) else { return false };
@@ -258,7 +262,8 @@ impl World {
             return self.enter_phase(Phase::Finished);
         }
         let violation = self.machines.processes().find_map(|(node, process)| {
-            let (replica, last_index) = (process.replica(), process.replica().last_index());
+            let replica = process.replica();
+            let last_index = process.replica().last_index();
             // A node that is still loading its state, or has not applied the log up to the batch, has not found the damage yet.
             let is_leader =
                 replica.is_leader() && !replica.is_loading_state() && process.core.apply.applied() >= lost_index;
@@ -299,7 +304,8 @@ impl World {
     /// such snapshot.
     fn is_recoverable(&mut self) -> bool {
         let params = self.swarm.params;
-        let (mut newest_snapshot, mut intact_indexes) = (Index(0), BTreeSet::new());
+        let mut newest_snapshot = Index(0);
+        let mut intact_indexes = BTreeSet::new();
         for machine in &mut self.machines.0 {
             let Ok(recovery) = journal::examine(&mut machine.disk, &params, expected_owner(machine.id)) else {
                 continue;

@@ -249,7 +249,8 @@ impl SwarmConfig {
             self.feature_level = rng.clone().between(OLDEST_LEVEL.into(), (FEATURE_LEVEL - 1).into()) as u16;
         }
         if rng.chance(0.75) {
-            let (dirty_leaves_max, allowance_bytes) = (rng.between(4, 40), 1 << rng.between(14, 18));
+            let dirty_leaves_max = rng.between(4, 40);
+            let allowance_bytes = 1 << rng.between(14, 18);
             self.checkpoints = CheckpointLimits {
                 large_state_bytes: 0,
                 dirty_leaves_max,
@@ -319,7 +320,8 @@ impl SwarmConfig {
             delay_min_us: rng.between(5, 300),
             delay_mean_us: rng.between(10, 2_000),
         };
-        let (batch_bytes, in_flight_max) = (1 << rng.between(8, 14), rng.between(1, 6));
+        let batch_bytes = 1 << rng.between(8, 14);
+        let in_flight_max = rng.between(1, 6);
         let window_batches = rng.between(2, 8) as u32;
         // In some worlds the segments are tiny, so that the batches in flight or a few short epochs span several
         // segments.

@@ -36,8 +36,11 @@ impl World {
         };
         let commit_index = self.oracles.commit_index();
         for (node, process) in self.machines.processes() {
-            let (replica, applied) = (process.replica(), process.core.apply.applied());
-            let (commit, durable, last_index) = (replica.commit(), replica.durable(), replica.last_index());
+            let replica = process.replica();
+            let applied = process.core.apply.applied();
+            let commit = replica.commit();
+            let durable = replica.durable();
+            let last_index = replica.last_index();
             if commit != commit_index || applied != commit_index || durable != last_index || last_index != commit_index
             {
                 return format!(
@@ -105,7 +108,9 @@ impl World {
         for node in self.machines.ids_where(|machine| machine.process.is_some()) {
             let base = self.machines[node].replica().expect("the node is running").log().base().index;
             self.kill(node, true);
-            let (params, owner, now) = (self.swarm.params, expected_owner(node), self.now);
+            let params = self.swarm.params;
+            let owner = expected_owner(node);
+            let now = self.now;
             let disk = &mut self.machines[node].disk;
             disk.now = now;
             let examine_disk = |disk: &mut crate::disk::VirtualDisk| {

@@ -45,7 +45,8 @@ pub struct FakeAdmin {
 
 impl FakeAdmin {
     pub fn new() -> (FakeAdmin, Mailbox) {
-        let ((queries_tx, queries), (_responses, responses_rx)) = (channel(64), channel(1));
+        let (queries_tx, queries) = channel(64);
+        let (_responses, responses_rx) = channel(1);
         (FakeAdmin { queries, _responses }, Mailbox { requests: queries_tx, responses: responses_rx })
     }
 }
@@ -179,7 +180,8 @@ impl World {
             let incarnation = Incarnation(id_parts.next().unwrap_or(0));
             let sender_id = MemberId { id: NodeId(id_parts.next().unwrap_or(0) as u8), incarnation };
             let order = &process.core.order;
-            let (log, commit) = (order.replica().log(), order.replica().commit());
+            let log = order.replica().log();
+            let commit = order.replica().commit();
             let is_member = log.configs().iter().any(|(_, config)| config.contains(sender_id));
             let has_keys = log.config_for(commit).1.has_keys();
             if has_keys && !is_member || signer.is_some_and(|signer| signer != sender_id.id) {

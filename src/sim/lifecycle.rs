@@ -39,7 +39,9 @@ impl World {
     }
 
     pub(super) fn start(&mut self, node: NodeId) {
-        let (now, swarm, seed) = (self.now, self.swarm.clone(), self.fault_rng.next_u64());
+        let now = self.now;
+        let swarm = self.swarm.clone();
+        let seed = self.fault_rng.next_u64();
         let has_doors = self.session_clients.is_some() || self.callers.is_some() || swarm.datacenter.is_some();
         let max_level = self.pick_build_level(node);
         let addresses = self.machines.iter().map(|machine| crate::net::address(machine.id).to_string()).collect();
@@ -78,7 +80,8 @@ impl World {
     /// the cluster raises its feature level. Until then, both builds must behave alike. Afterwards some starts still use the old
     /// build, which must halt.
     fn pick_build_level(&mut self, node: NodeId) -> u16 {
-        let (old_level, new_level) = (self.swarm.feature_level, self.swarm.feature_level + 1);
+        let old_level = self.swarm.feature_level;
+        let new_level = self.swarm.feature_level + 1;
         let previous_level = self.machines[node].max_level.clamp(old_level, new_level);
         let is_late_downgrade = previous_level == new_level && self.machines[node].boot.is_multiple_of(3);
         match self.swarm.has_upgrades {

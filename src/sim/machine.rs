@@ -340,7 +340,8 @@ impl Machine {
             .map(|(id, channels)| build_edge(Origin::new(self.id, id, boot), channels, swarm, zk_stats.clone()))
             .collect();
         let in_flight = (0..swarm.edge_count).map(|edge_id| InFlight::new(self.id, edge_id, boot)).collect();
-        let (is_serving, change_results) = (false, Vec::new());
+        let is_serving = false;
+        let change_results = Vec::new();
         self.process = Some(Process {
             core,
             in_flight,
@@ -407,7 +408,8 @@ impl Process {
     pub fn submit(&mut self, request: &Request) -> bool {
         let edge_index = request.client % self.in_flight.len();
         let request_ref = RequestRef { client: request.client, request_id: request.request_id };
-        let (in_flight, channels) = (&mut self.in_flight[edge_index], &mut self.edges[edge_index]);
+        let in_flight = &mut self.in_flight[edge_index];
+        let channels = &mut self.edges[edge_index];
         let (kind, payload) = match request.op {
             RegisterOp::Read => {
                 let free_slots =
@@ -419,7 +421,8 @@ impl Process {
                 in_flight.next_tag += 1;
                 in_flight.reads.insert(tag, request_ref);
                 let queries = register::encode_query(request.register);
-                let (realm, end) = (RealmId::Register as u8, queries.len() as u32);
+                let realm = RealmId::Register as u8;
+                let end = queries.len() as u32;
                 let item = ReadItem { tag, realm, end, ..ReadItem::default() };
                 let reads =
                     Reads { edge_id: in_flight.origin.edge_id(), wants_views: false, items: vec![item], queries };

@@ -353,7 +353,8 @@ impl VirtualNet {
         }
         end.is_open = false;
         end.inbound.clear();
-        let (node, conn) = (end.node, end.conn);
+        let node = end.node;
+        let conn = end.conn;
         self.ends_by_conn.remove(&(node, conn));
         let host = self.hosts.get_mut(&node).expect("a connection has a host");
         host.generations[conn.slot as usize] += 1;
@@ -384,7 +385,8 @@ impl VirtualNet {
     fn schedule_arrival(&mut self, pair_id: u64, side: usize) {
         let now = self.now;
         let Some(ends) = self.connections.get_mut(&pair_id) else { return };
-        let (from, to) = (ends[1 - side].node, ends[side].node);
+        let from = ends[1 - side].node;
+        let to = ends[side].node;
         let link = self.links.get(&(from, to)).copied().unwrap_or_default();
         let end = &mut ends[side];
         if end.is_arrival_scheduled || end.is_paused || !end.is_open || link.is_cut {
@@ -416,7 +418,8 @@ impl VirtualNet {
             }
             NetTask::Timeout { pair_id, side, cut_generation } => {
                 let ends = self.connections.get(&pair_id)?;
-                let (a, b) = (ends[side].node, ends[1 - side].node);
+                let a = ends[side].node;
+                let b = ends[1 - side].node;
                 let is_still_cut = [(a, b), (b, a)].iter().any(|direction| {
                     self.links.get(direction).is_some_and(|link| link.is_cut && link.generation == cut_generation)
                 });
@@ -445,9 +448,11 @@ impl VirtualNet {
     }
 
     fn arrive(&mut self, pair_id: u64, side: usize) -> Option<(NodeId, OwnedNetEvent)> {
-        let (now, bit_flip_chance) = (self.now, self.options.bit_flip_chance);
+        let now = self.now;
+        let bit_flip_chance = self.options.bit_flip_chance;
         let ends = self.connections.get_mut(&pair_id)?;
-        let (from, to) = (ends[1 - side].node, ends[side].node);
+        let from = ends[1 - side].node;
+        let to = ends[side].node;
         let link = self.links.get(&(from, to)).copied().unwrap_or_default();
         // Client protocols have no checksums, so the bits of client traffic are never flipped. The buffers of session clients are
         // also never split.

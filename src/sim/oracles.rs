@@ -172,7 +172,8 @@ impl Oracles {
         let prev_commit = self.views[&node_id].commit_index;
         let checked_index = prev_commit.max(log.base().index);
         if replica.is_leader() && replica.commit() > prev_commit {
-            let (epoch, commit_index) = (replica.promised(), replica.commit());
+            let epoch = replica.promised();
+            let commit_index = replica.commit();
             // As in Raft (section 5.4.2), a leader may advance the commit index only to a batch of its own epoch.
             if commit_index > log.base().index && log.epoch(commit_index) != Some(epoch) {
                 bail!("4: node {node_id} leads epoch {epoch} and commits batch {commit_index} of an older epoch");
@@ -232,8 +233,10 @@ impl Oracles {
     /// Invariant 8: truncating a batch also removes its configuration, and a leader has at most one pending membership
     /// change.
     fn check_config(&mut self, replica: &Replica) -> Result<()> {
-        let (node_id, log) = (replica.node_id(), replica.log());
-        let (config_index, last_index) = (log.config_index(), log.last_index());
+        let node_id = replica.node_id();
+        let log = replica.log();
+        let config_index = log.config_index();
+        let last_index = log.last_index();
         // A committed configuration from a snapshot or superblock may be ahead of the log.
         if config_index > last_index && config_index > self.commit_index() {
             bail!("8: node {node_id} uses the configuration at {config_index}, but its log ends at {last_index}");
@@ -256,7 +259,8 @@ impl Oracles {
         let node_id = replica.node_id();
         let log = replica.log();
         let view = self.views.get_mut(&node_id).expect("checked above");
-        let (retained_index, last_index) = (view.retained_commit, log.last_index());
+        let retained_index = view.retained_commit;
+        let last_index = log.last_index();
         ensure!(
             last_index >= retained_index,
             "5: node {node_id} held the committed batch {retained_index}, but its log now ends at {last_index}"
@@ -290,7 +294,8 @@ impl Oracles {
             *recorded_index = newest.max(*recorded_index);
         }
         let view = self.views.get_mut(&node_id).expect("checked above");
-        let (contents, corrupted_files) = (disk.contents(), &disk.corrupted_files);
+        let contents = disk.contents();
+        let corrupted_files = &disk.corrupted_files;
         if let Some(verified_index) =
             replica.snapshots().last().map(|base| base.index).filter(|&index| index > view.snapshot_index)
         {
@@ -310,7 +315,8 @@ impl Oracles {
         }
         // After a restart, the log must still reach the snapshot that the node has announced. A leader that counted
         // this snapshot may have discarded the log below it.
-        let (last_index, announced_index) = (replica.last_index(), view.announced_snapshot);
+        let last_index = replica.last_index();
+        let announced_index = view.announced_snapshot;
         if view.is_first_check && last_index < announced_index {
             bail!("20: node {node_id} announced a snapshot at {announced_index}, but its log now ends at {last_index}");
         }
@@ -322,7 +328,8 @@ impl Oracles {
         let snapshots = contents.iter().rev().take_while(|(file, _)| file.snapshot_index().is_some());
         // A node that has dropped its state to fetch a peer's state needs to keep only its newest snapshot.
         view.has_had_state |= !replica.is_loading_state() && !replica.is_stateless();
-        let (newest_index, has_dropped_state) = (view.snapshot_index, view.has_had_state);
+        let newest_index = view.snapshot_index;
+        let has_dropped_state = view.has_had_state;
         let is_required = |file: &File| !has_dropped_state || file.snapshot_index() == Some(newest_index);
         let sealed_files =
             || snapshots.filter(|(_, image)| is_sealed(image)).map(|(file, _)| *file).filter(is_required).collect();

@@ -65,7 +65,8 @@ impl World {
 
     pub(super) fn step_outsider(&mut self, index: usize) {
         self.isolate_during_changes();
-        let (to, sender) = (*self.fault_rng.pick(&self.machines.members()), outsider_id(index));
+        let to = *self.fault_rng.pick(&self.machines.members());
+        let sender = outsider_id(index);
         let Some(outsiders) = &mut self.outsiders else { return };
         outsiders.dial_count += 1;
         let token = outsiders.dial_count;
@@ -159,13 +160,15 @@ fn random_message(rng: &mut Rng, sender: MemberId, promised: Epoch, last_index: 
     };
     let index = Index(last_index.0.saturating_sub(3) + rng.below(6));
     let last_entry = LastEntry { epoch, index: Index(last_index.0 + 1_000) };
-    let (read_round, granted) = (rng.below(1_000), rng.chance(0.9));
+    let read_round = rng.below(1_000);
+    let granted = rng.chance(0.9);
     let ids: Vec<(u8, u64)> = (0..5).map(|_| (rng.below(3) as u8, rng.below(100))).collect();
     match rng.below(18) {
         0 => Msg::PreVote { epoch, last_entry },
         1 => Msg::PreVoteResponse { epoch, granted },
         2 | 3 => {
-            let (is_resolve_only, is_transfer) = (!granted, rng.chance(0.5));
+            let is_resolve_only = !granted;
+            let is_transfer = rng.chance(0.5);
             Msg::Vote(Vote { epoch, last_entry, is_resolve_only, is_transfer, lost_index: Some(index) })
         }
         4 => Msg::VoteResponse {
@@ -184,7 +187,9 @@ fn random_message(rng: &mut Rng, sender: MemberId, promised: Epoch, last_index: 
             batches: vec![],
         }),
         7 => {
-            let (received, durable, snapshot) = (last_index, last_index, last_index);
+            let received = last_index;
+            let durable = last_index;
+            let snapshot = last_index;
             Msg::AppendResponse { epoch, read_round, received, durable, snapshot, lease_ms: 900, capacity: 0 }
         }
         8 => Msg::AppendRejected { epoch, read_round, hint: index, hint_epoch: promised },

@@ -81,7 +81,8 @@ impl World {
     }
 
     pub(super) fn has_enough_acks(&self) -> bool {
-        let (acked_count, ops_min) = (self.clients.acked_count, self.swarm.ops_min);
+        let acked_count = self.clients.acked_count;
+        let ops_min = self.swarm.ops_min;
         acked_count >= ops_min && acked_count - self.acked_before_phase >= ops_min / 5
     }
 

@@ -63,7 +63,8 @@ impl Playground {
     pub fn write(&mut self, node: NodeId, key: u32) {
         let Some(process) = &mut self.world.machines[node].process else { return };
         self.write_count += 1;
-        let (op, register) = (RegisterOp::Write(self.write_count), key % KEY_COUNT);
+        let op = RegisterOp::Write(self.write_count);
+        let register = key % KEY_COUNT;
         process.submit(&Request { client: 0, request_id: 0, node, register, op, is_local: false, sequence: 0 });
         self.world.wake(node, Nanos(0));
     }
@@ -93,7 +94,8 @@ impl Playground {
     }
 
     pub fn view(&self) -> Value {
-        let (world, ids) = (&self.world, self.world.machines.members());
+        let world = &self.world;
+        let ids = self.world.machines.members();
         let end = world.machines.replicas().map(|replica| replica.last_index().0).max().unwrap_or(0);
         let first_index = end.saturating_sub(SHOWN_BATCHES) + 1;
         let nodes =
@@ -114,7 +116,8 @@ impl Playground {
 }
 
 fn node_view(process: &Process, first_index: u64) -> Value {
-    let (replica, log) = (process.replica(), process.replica().log());
+    let replica = process.replica();
+    let log = process.replica().log();
     let batches = (first_index..=log.last_index().0).map(Index).map(|index| {
         let states = [
             (index <= log.base().index, "checkpoint"),

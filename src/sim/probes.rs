@@ -44,7 +44,8 @@ impl World {
             // Some probes take so long that another server has taken over the health check by the time they finish.
             let is_slow = self.phase == Phase::Faults && self.rng.chance(0.1);
             let max_delay = if is_slow { RESPONSE_TIMEOUT.0 * 2 } else { 20_000_000 };
-            let (boot, delay) = (self.machines[node].boot, Nanos(self.rng.between(100_000, max_delay)));
+            let boot = self.machines[node].boot;
+            let delay = Nanos(self.rng.between(100_000, max_delay));
             self.schedule(delay, Event::Probe { node, boot, probe: Box::new(PendingProbe { probe, endpoint }) });
         }
     }

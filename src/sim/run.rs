@@ -115,7 +115,8 @@ mod tests {
         for (scenario, seed) in
             scenarios.into_iter().flat_map(|scenario| seeds.clone().map(move |seed| (scenario, seed)))
         {
-            let (first_run, second_run) = (run(scenario, seed, false), run(scenario, seed, false));
+            let first_run = run(scenario, seed, false);
+            let second_run = run(scenario, seed, false);
             assert_eq!(
                 (first_run.hash, &first_run.failure),
                 (second_run.hash, &second_run.failure),

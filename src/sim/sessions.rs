@@ -237,14 +237,16 @@ impl World {
             Some(SocketEvent::Received(bytes)) => {
                 let was_open = slot.client.session.is_open;
                 let id = slot.client.session.id;
-                let (oracle, machines) = (&session_pool.oracle, &self.machines);
+                let oracle = &session_pool.oracle;
+                let machines = &self.machines;
                 let is_alive = |session| oracle.is_alive(session, machines);
                 let result = slot.client.receive(&bytes, now, is_alive, &mut self.stats);
                 if slot.client.session.is_open && !was_open {
                     session_pool.oracle.on_open(slot.client.session.id, slot.handshake_at);
                 }
                 if slot.client.session.id != id || slot.client.session.is_open != was_open {
-                    let (is_open, new_id) = (slot.client.session.is_open, slot.client.session.id);
+                    let is_open = slot.client.session.is_open;
+                    let new_id = slot.client.session.id;
                     self.log(|| format!("  client {index}: session {id:x}, now {new_id:x}, open {is_open}"));
                 }
                 if slot.client.is_disconnected {
@@ -302,7 +304,9 @@ impl World {
     /// `has_recovered` is true.
     pub(crate) fn advance_script(&mut self, has_recovered: bool) -> bool {
         let Some(session_pool) = &self.session_clients else { return has_recovered };
-        let (now, timeout, script_step) = (self.now, session_pool.timeout, session_pool.script_step);
+        let now = self.now;
+        let timeout = session_pool.timeout;
+        let script_step = session_pool.script_step;
         let elapsed = now.since(session_pool.step_started_at);
         let next_step = match (script_step, self.leader()) {
             (ScriptStep::NotStarted, Some(_)) if has_recovered => ScriptStep::WritesPaused,

@@ -106,7 +106,8 @@ impl World {
     /// Runs the script in place of the fault phase. The disks stay limited afterwards.
     pub fn run_storage_script(&mut self) {
         self.enter_phase(Phase::Script);
-        let (mut rng, is_large) = (self.fault_rng.fork(), self.swarm.checkpoints.memory_budget == MEMORY_BUDGET);
+        let mut rng = self.fault_rng.fork();
+        let is_large = self.swarm.checkpoints.memory_budget == MEMORY_BUDGET;
         let value_bytes = if is_large { 16 << 10 } else { *rng.pick(&[100, 4_200]) };
         let key_count = if is_large { LARGE_STATE_BYTES / value_bytes } else { rng.between(10, 60) } as u16;
         let mut script = Script { world: self, rng, value_bytes, key_count, values: BTreeMap::new() };
@@ -175,7 +176,8 @@ impl Script<'_> {
 
     /// One follower's log has room, but its checkpoints have none. Either its file system is full, or it has reached `--disk`.
     fn fill_beside_full_disk(&mut self) -> Result<()> {
-        let (follower, has_limit) = (self.follower()?, self.rng.chance(0.5));
+        let follower = self.follower()?;
+        let has_limit = self.rng.chance(0.5);
         let page_bytes = |script: &Self| script.process(follower).core.order.volume().page_bytes.read();
         // Stop the growth first, because the counter omits the extents of the last turn.
         self.world.machines[follower].page_limit = Some(1);
@@ -249,7 +251,8 @@ impl Script<'_> {
         })
         .map_err(|error| {
             let sizes = self.world.machines.processes().map(|(node, process)| {
-                let (disk, core) = (&self.world.machines[node].disk, &process.core);
+                let disk = &self.world.machines[node].disk;
+                let core = &process.core;
                 (
                     disk.allocated_bytes(),
                     core.store.log().next_file(),

@@ -242,7 +242,8 @@ impl World {
         self.isolate(&[leader], duration);
         self.schedule(duration.plus(Nanos::from_millis(20)), Event::FaultStep(FaultStep::RestoreDisk(leader)));
         if tears_writes {
-            let (boot, delay) = (self.machines[leader].boot, Nanos(1_000 * self.fault_rng.between(500, 8_000)));
+            let boot = self.machines[leader].boot;
+            let delay = Nanos(1_000 * self.fault_rng.between(500, 8_000));
             self.schedule(delay, Event::TargetedFault { node: leader, boot, action: FaultAction::PowerLoss });
         }
     }
@@ -344,7 +345,8 @@ impl World {
     pub(super) fn corrupt_body_and_frame(&mut self, node: NodeId) {
         let durable_index = self.machines[node].disk.durability.durable_index;
         let Some(replica) = self.machines[node].replica() else { return };
-        let (base, up_to) = (replica.log().base().index, replica.durable().min(durable_index));
+        let base = replica.log().base().index;
+        let up_to = replica.durable().min(durable_index);
         for _ in 0..20 {
             let index = Index(self.fault_rng.between(base.0, up_to.0.max(base.0)));
             if self.corrupt_batch(node, index, true) {

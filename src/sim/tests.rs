@@ -189,7 +189,8 @@ fn a_leader_whose_log_stays_full_is_replaced() {
         let old_leader = world.leader().expect("the cluster has a leader");
         let free_bytes = world.swarm.params.segment_bytes - 4096;
         limit_disk(&mut world, old_leader, free_bytes);
-        let (mut max_snapshots, acked_before) = (0, world.clients.acked_count);
+        let mut max_snapshots = 0;
+        let acked_before = world.clients.acked_count;
         while world.step() {
             let snapshot_counts = (1..=3).map(|id| world.machines[NodeId(id)].disk.snapshot_files().len());
             max_snapshots = snapshot_counts.fold(max_snapshots, usize::max);
@@ -247,7 +248,8 @@ fn leadership_is_stable_when_all_disks_are_full() {
         let settled_at = world.now.plus(Nanos::from_millis(100));
         run_until(&mut world, "that transfer ends", |world| world.now > settled_at);
         let highest_epoch = |world: &World| world.machines.replicas().map(Replica::promised).max();
-        let (epoch_before, deadline) = (highest_epoch(&world), world.now.plus(Nanos::from_millis(5_000)));
+        let epoch_before = highest_epoch(&world);
+        let deadline = world.now.plus(Nanos::from_millis(5_000));
         let rejected_count = world.stats.rejected_disk_full;
         run_until(&mut world, "time passes", |world| world.now > deadline);
         assert_eq!((highest_epoch(&world), &world.failure), (epoch_before, &None), "seed {seed}");

@@ -68,7 +68,8 @@ impl TraceCheck {
 
     fn take(&mut self, id: usize, step: Step) -> Result<()> {
         self.cluster.check(id, &step).map_err(|rule| {
-            let (node, step) = (&self.cluster.nodes[id], format!("{step:?}"));
+            let node = &self.cluster.nodes[id];
+            let step = format!("{step:?}");
             let state = (node.role, node.promise, node.durable, node.log.last(0), &node.log.lost);
             anyhow!("breaks the rule {rule:?} with {step:.200}; its role, promise, durable index, end and losses are {state:?}")
         })?;
@@ -78,7 +79,9 @@ impl TraceCheck {
     }
 
     fn on_start(&mut self, replica: &Replica) -> Result<()> {
-        let (id, found, base) = (usize::from(replica.node_id().0), replica.log(), replica.log().base());
+        let id = usize::from(replica.node_id().0);
+        let found = replica.log();
+        let base = replica.log().base();
         let base_index = base.index.0 as usize;
         if base_index > 0 {
             // The previous process may have died before it learnt that its log was reset.
@@ -206,7 +209,8 @@ impl TraceCheck {
 
     /// Finds changes that the replica has not recorded.
     fn compare(&self, replica: &Replica) -> Result<()> {
-        let (node, log) = (&self.cluster.nodes[usize::from(replica.node_id().0)], replica.log());
+        let node = &self.cluster.nodes[usize::from(replica.node_id().0)];
+        let log = replica.log();
         let first_lost = log.first_unknown().map(|index| index.0 as usize);
         let actual = (self.promise(replica), replica.is_leader(), position(replica.last_entry()), first_lost);
         let expected = (
@@ -226,11 +230,12 @@ impl TraceCheck {
         // A joining node does not know the founders.
         if first_lost.is_none() && !replica.config().members().is_empty() {
             // A snapshot offer can bring a committed configuration that the log has not reached. Quorums never rely on it here.
-            let (committed, index) = (self.cluster.committed(), log.config_index().0 as usize);
+            let committed = self.cluster.committed();
+            let index = log.config_index().0 as usize;
             let offered =
                 committed.get(index).filter(|_| log.configs().len() == 1 && !node.log.matches(committed, index));
-            let (actual, expected) =
-                (self.voters(replica.config()), offered.map_or(node.log.voters(), |entry| entry.voters));
+            let actual = self.voters(replica.config());
+            let expected = offered.map_or(node.log.voters(), |entry| entry.voters);
             ensure!(actual == expected, "has the voters {actual:?} instead of {expected:?}");
         }
         Ok(())

@@ -426,7 +426,8 @@ impl World {
     fn schedule_io(&mut self) {
         for index in 0..self.machines.0.len() {
             let machine = &mut self.machines.0[index];
-            let (node, boot) = (machine.id, machine.boot);
+            let node = machine.id;
+            let boot = machine.boot;
             for (due_at, op_id) in std::mem::take(&mut machine.disk.outbox) {
                 self.schedule(Nanos(due_at.0.saturating_sub(self.now.0)), Event::Disk { node, boot, op_id });
             }
@@ -492,7 +493,8 @@ impl World {
         let has_sent_bytes = process.send_count() > sends_before;
         self.feature_level = self.feature_level.max(process.core.order.level());
         let replica = process.replica();
-        let (commit, last_index) = (replica.commit().0, replica.last_index().0);
+        let commit = replica.commit().0;
+        let last_index = replica.last_index().0;
         self.trace.mix(commit << 32 ^ last_index << 8 ^ u64::from(node.0));
         if self.trace.is_printed {
             let text = describe(replica);

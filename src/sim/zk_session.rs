@@ -149,7 +149,8 @@ impl<R> Session<R> {
     /// Invariant 22: a server resumes a live session under its own id.
     fn on_handshake(&mut self, now: Nanos, mut reader: Reader<'_>, is_alive: impl Fn(u64) -> bool) -> Result<Frame<R>> {
         let _version = reader.i32().map_err(malformed)?;
-        let (timeout, id) = (reader.i32().map_err(malformed)?, reader.i64().map_err(malformed)? as u64);
+        let timeout = reader.i32().map_err(malformed)?;
+        let id = reader.i64().map_err(malformed)? as u64;
         if timeout <= 0 {
             ensure!(!is_alive(self.id), "22: live session {:x} is reported as expired", self.id);
             return Ok(Frame::Expired);
@@ -164,11 +165,13 @@ impl<R> Session<R> {
 
     /// Invariant 13: responses arrive in the order of their requests, and their zxids never decrease.
     fn on_frame(&mut self, mut reader: Reader<'_>) -> Result<Frame<R>> {
-        let (xid, zxid) = (reader.i32().map_err(malformed)?, reader.i64().map_err(malformed)?);
+        let xid = reader.i32().map_err(malformed)?;
+        let zxid = reader.i64().map_err(malformed)?;
         let reply = reader.rest();
         let err = reader.i32().map_err(malformed)?;
         if xid == xid::EVENT {
-            let (event_type, _state) = (reader.i32().map_err(malformed)? as u8, reader.i32().map_err(malformed)?);
+            let event_type = reader.i32().map_err(malformed)? as u8;
+            let _state = reader.i32().map_err(malformed)?;
             let path = reader.bytes().map_err(malformed)?.unwrap_or_default().to_vec();
             return Ok(Frame::Event { zxid, event_type, path });
         }

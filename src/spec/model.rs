@@ -67,7 +67,9 @@ impl Choices<'_> {
     }
 
     fn elections(&mut self) {
-        let (cluster, id, node) = (self.cluster, self.id, &self.cluster.nodes[self.id]);
+        let cluster = self.cluster;
+        let id = self.id;
+        let node = &self.cluster.nodes[self.id];
         let epoch = node.promise.epoch;
         if let Some(campaigns) = self.budget.campaigns.strip_prefix(['*', char::from(b'0' + id as u8)]) {
             let vote = node.log.lost.is_empty().then_some(cluster.disk(id));
@@ -92,7 +94,8 @@ impl Choices<'_> {
     }
 
     fn replication(&mut self) {
-        let (cluster, node) = (self.cluster, &self.cluster.nodes[self.id]);
+        let cluster = self.cluster;
+        let node = &self.cluster.nodes[self.id];
         self.free(Step::Flush(node.durable + 1));
         for (index, keeps_suffix) in (1..cluster.committed().len()).flat_map(|index| [(index, true), (index, false)]) {
             if !(keeps_suffix && node.log.matches(cluster.committed(), index)) {
@@ -126,7 +129,8 @@ impl Choices<'_> {
     }
 
     fn damage_and_repair(&mut self) {
-        let (cluster, log) = (self.cluster, &self.cluster.nodes[self.id].log);
+        let cluster = self.cluster;
+        let log = &self.cluster.nodes[self.id].log;
         self.limited(Step::ReplaceDisk, |budget| &mut budget.lost_disks);
         for index in 1..=log.end() {
             if log.lost.contains_key(&index) {
@@ -149,7 +153,8 @@ impl Choices<'_> {
     }
 
     fn restarts(&mut self) {
-        let (cluster, node) = (self.cluster, &self.cluster.nodes[self.id]);
+        let cluster = self.cluster;
+        let node = &self.cluster.nodes[self.id];
         let Some(restarts) = self.budget.restarts.checked_sub(1) else { return };
         let older_logs = cluster.leaders.range(..=node.promise.epoch).map(|(_, leader)| &leader.entries);
         let logs = older_logs.chain([&node.log.entries]);
@@ -199,8 +204,10 @@ impl Cluster {
     }
 
     fn send_all(&mut self, id: usize) {
-        let (node, epoch) = (&self.nodes[id], self.nodes[id].promise.epoch);
-        let (last, round) = (node.log.last(epoch), self.leaders.get(&epoch).map_or(0, |leader| leader.round));
+        let node = &self.nodes[id];
+        let epoch = self.nodes[id].promise.epoch;
+        let last = node.log.last(epoch);
+        let round = self.leaders.get(&epoch).map_or(0, |leader| leader.round);
         let needs_report = self.is_useful(epoch, id, &Message::Report(Log::default()));
         let report = needs_report.then(|| Message::Report(node.log.clone()));
         let acks = (1..=last.1).map(Message::Ack);

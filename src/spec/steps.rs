@@ -55,7 +55,8 @@ impl Cluster {
     /// Returns the rule that node `id` would break with this step.
     pub fn check(&self, id: usize, step: &Step) -> Result<(), Rule> {
         let Node { role, promise, saved, log, durable, reads, .. } = &self.nodes[id];
-        let (me, epoch) = (self.disk(id), promise.epoch);
+        let me = self.disk(id);
+        let epoch = promise.epoch;
         let require = |rule, holds: bool| if holds || self.mistake == Some(rule) { Ok(()) } else { Err(rule) };
         let leader_as = |own_role| self.leaders.get(&epoch).filter(|_| *role == own_role).ok_or(Rule::Role);
         match *step {
@@ -169,7 +170,8 @@ impl Cluster {
 
     /// Whether the reports show that no entry other than `copy` can have been committed in this lost slot.
     fn reports_decide(&self, id: usize, index: usize, copy: Option<Entry>) -> bool {
-        let (log, epoch) = (&self.nodes[id].log, self.nodes[id].promise.epoch);
+        let log = &self.nodes[id].log;
+        let epoch = self.nodes[id].promise.epoch;
         let reports = || {
             self.messages(epoch).filter_map(|(sender, message)| match message {
                 Message::Report(report) if sender.0 != id => Some((*sender, report)),
@@ -200,14 +202,17 @@ impl Cluster {
 
     /// Takes a step that `check` has allowed.
     pub fn apply(&mut self, id: usize, step: Step) {
-        let (me, epoch) = (self.disk(id), self.nodes[id].promise.epoch);
-        let (node, leader) = (&mut self.nodes[id], self.leaders.get_mut(&epoch));
+        let me = self.disk(id);
+        let epoch = self.nodes[id].promise.epoch;
+        let node = &mut self.nodes[id];
+        let leader = self.leaders.get_mut(&epoch);
         match step {
             Step::Promise(promise) if promise.epoch == epoch => node.promise = promise,
             Step::Promise(promise) => (node.promise, node.role, node.outbox) = (promise, Role::Follower, vec![]),
             Step::Campaign => {
-                (node.promise, node.role, node.outbox) =
-                    (Promise { epoch: epoch + 1, vote: None }, Role::Candidate, vec![]);
+                node.promise = Promise { epoch: epoch + 1, vote: None };
+                node.role = Role::Candidate;
+                node.outbox = vec![];
             }
             Step::Save => node.saved = node.promise,
             Step::Send(message) => node.outbox.push(message),
@@ -226,7 +231,8 @@ impl Cluster {
                 self.apply(id, Step::Propose(None));
             }
             Step::Propose(config) => {
-                let (previous_epoch, voters) = (node.log.last(epoch).0, config.unwrap_or(node.log.voters()));
+                let previous_epoch = node.log.last(epoch).0;
+                let voters = config.unwrap_or(node.log.voters());
                 let entry = Entry { epoch, previous_epoch, voters, is_config: config.is_some() };
                 node.log.entries.push(entry);
                 leader.unwrap().entries.push(entry);
@@ -237,7 +243,8 @@ impl Cluster {
             Step::Commit(index) => leader.unwrap().commit = index,
             Step::Learn(_) => {}
             Step::Checkpoint(index, keeps_suffix) => {
-                let (entries, node) = (self.committed()[..=index].to_vec(), &mut self.nodes[id]);
+                let entries = self.committed()[..=index].to_vec();
+                let node = &mut self.nodes[id];
                 entries.into_iter().enumerate().for_each(|(at, entry)| node.write(at, entry));
                 node.truncate(if keeps_suffix { usize::MAX } else { index + 1 });
             }

@@ -100,7 +100,9 @@ impl Envelope {
     fn begin(&self, out: &mut Vec<u8>) -> usize {
         debug_assert!(out.len().is_multiple_of(16));
         let start = out.len();
-        let (mut header, mut end, mut flags) = ([0u8; ENVELOPE_BYTES], 8, FLAG_SHORT);
+        let mut header = [0u8; ENVELOPE_BYTES];
+        let mut end = 8;
+        let mut flags = FLAG_SHORT;
         for (bit, value) in [
             (FLAG_PRINCIPAL, u64::from(self.principal) | u64::from(self.rejected_replies) << 32),
             (FLAG_SESSION, self.session),
@@ -241,7 +243,8 @@ mod tests {
         let bytes = words.map(u64::to_le_bytes).concat();
         let Command { envelope, payload } = Command::decode(&mut &bytes[..]).unwrap();
         assert_eq!(payload, b"x");
-        let (origin, sequence) = (Origin(77), 3);
+        let origin = Origin(77);
+        let sequence = 3;
         assert_eq!(
             envelope,
             Envelope { realm: 1, kind: 4, feature: 2, principal: 5, origin, sequence, ..Envelope::default() }

@@ -152,7 +152,8 @@ impl Block {
     }
 
     fn entry(&self, index: usize) -> Entry<'_> {
-        let (number, mut body) = (self.first + index as u64, self.raw_entry(index));
+        let number = self.first + index as u64;
+        let mut body = self.raw_entry(index);
         let bytes = body.len();
         let distance = varint::decode(&mut body).unwrap_or_default();
         Entry { number, previous: number.checked_sub(distance).filter(|_| distance > 0), body, bytes }
@@ -326,7 +327,8 @@ impl History {
     }
 
     fn block_index(&self, number: u64) -> Option<usize> {
-        let (first, last) = (self.blocks.front()?, self.blocks.back()?);
+        let first = self.blocks.front()?;
+        let last = self.blocks.back()?;
         if number < first.first || number >= self.end {
             return None;
         }
@@ -384,7 +386,9 @@ impl History {
         if is_before(block.first_and_last()[1]) {
             return block.end();
         }
-        let (block, mut low, mut high) = (self.paging.load(block), 0, block.ends.len());
+        let mut low = 0;
+        let mut high = block.ends.len();
+        let block = self.paging.load(block);
         while low < high {
             let middle = low.midpoint(high);
             if is_before(block.entry(middle).body) {

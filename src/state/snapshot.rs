@@ -253,7 +253,8 @@ impl SnapshotEncoder {
     fn seal(&mut self, kind: u16) -> Block {
         let mut chunk = std::mem::replace(&mut self.chunk, BlockMut::with_capacity(0));
         let body = &chunk.bytes()[HEADER_BYTES..];
-        let (length, crc) = (body.len() as u32, checksum::crc32c(body));
+        let length = body.len() as u32;
+        let crc = checksum::crc32c(body);
         let header = &mut chunk.bytes_mut()[..HEADER_BYTES];
         header[0..4].copy_from_slice(&MAGIC.to_le_bytes());
         header[4..6].copy_from_slice(&VERSION.to_le_bytes());
@@ -325,7 +326,8 @@ impl ChunkHeader {
         if length > BODY_MAX {
             return Err(SnapshotError::Malformed { chunk_number: expected_number });
         }
-        let (kind, index) = (u16_at(6), Index(u64_at(8)));
+        let kind = u16_at(6);
+        let index = Index(u64_at(8));
         Ok(ChunkHeader { kind, index, chunk_number: u64_at(16), records: u32_at(24), length, crc: u32_at(32) })
     }
 }
@@ -400,7 +402,8 @@ impl Loader {
         let malformed = || SnapshotError::Malformed { chunk_number };
         for _ in 0..count {
             let (header, rest) = body.split_first_chunk::<RECORD_HEADER_BYTES>().ok_or_else(malformed)?;
-            let (realm, table_number) = (header[0], header[1]);
+            let realm = header[0];
+            let table_number = header[1];
             let key_len = usize::from(u16::from_le_bytes([header[2], header[3]]));
             let value_len = u32::from_le_bytes([header[4], header[5], header[6], header[7]]) as usize;
             let (record, rest) = rest.split_at_checked(key_len + value_len).ok_or_else(malformed)?;
@@ -460,7 +463,8 @@ impl Loader {
         let mut verified_parts = Vec::new();
         let mut loaded_parts = std::mem::take(&mut self.parts).into_iter().peekable();
         for entry in body.as_chunks::<FOOTER_ENTRY_BYTES>().0 {
-            let (realm, table_number) = (entry[0], entry[1]);
+            let realm = entry[0];
+            let table_number = entry[1];
             let count = u64::from_le_bytes(entry[8..16].try_into().unwrap());
             let digest = u128::from_le_bytes(entry[16..32].try_into().unwrap());
             let part = match loaded_parts.next_if(|part| (part.0, part.1) == (realm, table_number)) {

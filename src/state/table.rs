@@ -327,7 +327,8 @@ impl Table {
     /// Removes a record. Returns false if the key did not exist.
     pub fn remove(&mut self, key: &[u8]) -> bool {
         let Some(value) = self.get(key) else { return false };
-        let (old_hash, len) = (record_hash(hash64(key), value), key.len() + value.len());
+        let old_hash = record_hash(hash64(key), value);
+        let len = key.len() + value.len();
         match &mut self.root {
             Node::Leaf(leaf) => {
                 let index = PageView(self.pool.paging.page(leaf)).find(key).expect("the key was found above");

@@ -64,7 +64,8 @@ enum Phase {
 
 impl Checkpointer {
     pub fn new(config: &CheckpointConfig) -> Checkpointer {
-        let (index, schedule) = (CheckpointIndex::new(config.extent_bytes), Schedule::new(config.limits));
+        let index = CheckpointIndex::new(config.extent_bytes);
+        let schedule = Schedule::new(config.limits);
         Checkpointer { index, schedule, ..Checkpointer::default() }
     }
 
@@ -115,7 +116,8 @@ impl Checkpointer {
         }
         let span = tracing::error_span!("checkpoint", index = %base.index);
         tracing::debug!(parent: &span, log_bytes = self.schedule.progress.log_bytes, "started");
-        let (is_frequent, phase) = (self.schedule.on_begun(cx.now, base.index), Phase::Planning);
+        let is_frequent = self.schedule.on_begun(cx.now, base.index);
+        let phase = Phase::Planning;
         let reads = self.root.clone().map(ReadScheduler::new);
         self.active =
             Some(ActiveCheckpoint { base, writer, reads, is_frequent, phase, total_bytes: 0, written_bytes: 0, span });
@@ -245,7 +247,8 @@ impl Checkpointer {
     fn follow_writes(&mut self, cx: &mut Context, scrubber: &mut Scrubber) {
         let Some(active) = self.active.as_mut().filter(|active| active.phase != Phase::Planning) else { return };
         crate::spill::free_copied_block(&mut active.writer, cx);
-        let (counters, written_bytes) = (&cx.config.volume.checkpoints, cx.pages.written_bytes());
+        let counters = &cx.config.volume.checkpoints;
+        let written_bytes = cx.pages.written_bytes();
         counters.written_bytes.add(written_bytes - std::mem::replace(&mut active.written_bytes, written_bytes));
         counters.running_done_bytes.set(written_bytes);
         match cx.pages.take_outcome() {

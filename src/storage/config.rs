@@ -100,7 +100,8 @@ pub struct CheckpointConfig {
 
 impl Default for CheckpointConfig {
     fn default() -> CheckpointConfig {
-        let (limits, extent_bytes) = (CheckpointLimits::default(), quorate_journal::pages::EXTENT_MAX);
+        let limits = CheckpointLimits::default();
+        let extent_bytes = quorate_journal::pages::EXTENT_MAX;
         CheckpointConfig { limits, extent_bytes, volume: VolumeStats::unlimited(), reader: None }
     }
 }

@@ -53,7 +53,8 @@ impl Conversion {
         extent_bytes: u64,
         feature_level: u16,
     ) -> Result<Conversion, DiskFault> {
-        let (mut page_files, mut next_slot) = (BTreeSet::new(), 0);
+        let mut page_files = BTreeSet::new();
+        let mut next_slot = 0;
         for (file, len) in disk.files()? {
             if let File::Pages(number) = file {
                 page_files.insert(file);

@@ -232,7 +232,8 @@ impl PageWriter {
 
     /// Keeps the attempt's extents at these positions of the stream while the result lives. Returns `None` until they are written.
     pub fn pin_written(&mut self, positions: &std::ops::Range<u64>) -> Option<Arc<Root>> {
-        let (attempt, extent_bytes) = (self.attempt.as_ref()?, self.extent_bytes);
+        let attempt = self.attempt.as_ref()?;
+        let extent_bytes = self.extent_bytes;
         let find = |number| {
             let extent = attempt.extents[attempt.extents.binary_search_by_key(&number, |extent| extent.number).ok()?];
             (!self.slots.busy.contains(&extent.slot)).then_some(extent)
@@ -250,7 +251,8 @@ impl PageWriter {
         match &attempt.phase {
             Phase::Sealed(root) => {
                 let extents = attempt.extents.iter().filter(|_| !attempt.verifies_writes());
-                let (root, unverified_extents) = (root.clone(), extents.map(|extent| extent.number).collect());
+                let root = root.clone();
+                let unverified_extents = extents.map(|extent| extent.number).collect();
                 self.attempt = None;
                 Some(Outcome::Sealed { root, unverified_extents })
             }
@@ -299,7 +301,8 @@ impl PageWriter {
             self.spare_slot_count = None;
             return;
         };
-        let ((file, offset), len) = (locate(slots.start, self.extent_bytes), slots.len() as u64 * self.extent_bytes);
+        let (file, offset) = locate(slots.start, self.extent_bytes);
+        let len = slots.len() as u64 * self.extent_bytes;
         self.is_changing_file = true;
         disk.push(Op::Write(Step::Discard), file, Request::Discard { offset, len });
     }

@@ -68,7 +68,8 @@ impl LenientReader {
 
 /// Fails if both copies of the index are damaged, or a large table that cannot be evicted.
 pub fn load(base: Base, root: Arc<Root>, pages: Arc<dyn PageReader>) -> Result<Salvaged, LoadError> {
-    let (reader, mut copies) = (LenientReader { root, pages, copies: BTreeMap::new() }, BTreeMap::new());
+    let reader = LenientReader { root, pages, copies: BTreeMap::new() };
+    let mut copies = BTreeMap::new();
     reader.scan(|leaf, summaries| copies.extend(leaf.rebuild(summaries).map(|bytes| (leaf.offset(), bytes))))?;
     let reader = Arc::new(LenientReader { copies, ..reader });
     let mut opener = open(&reader.root, LeafMode::Verify)?;

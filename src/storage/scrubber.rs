@@ -39,7 +39,8 @@ impl Scrubber {
 
     /// Returns the next extent of the pass, or `Err` with the time at which it is due.
     fn next_in_pass(&mut self, now: Nanos, root: &Root) -> Result<Extent, Nanos> {
-        let (extents, count) = (&root.extents, root.extents.len() as u64);
+        let extents = &root.extents;
+        let count = root.extents.len() as u64;
         let interval = Nanos(self.period.0.checked_div(count).ok_or(Nanos::MAX)?);
         let next_due_at = now.plus(interval.max(Nanos::for_bytes(root.extent_bytes, SCRUB_RATE_LOW)));
         let first_number = || extents[(checksum::hash64(&self.seed.to_le_bytes()) % count) as usize].number;
@@ -90,7 +91,8 @@ impl Scrubber {
 
     pub fn on_read(&mut self, cx: &mut Context, checkpointer: &mut Checkpointer, extent: Extent, result: OpResult) {
         self.is_reading = false;
-        let (pacer, work) = (&cx.config.volume.pacer, Nanos::for_bytes(cx.config.extent_bytes, SCRUB_RATE));
+        let pacer = &cx.config.volume.pacer;
+        let work = Nanos::for_bytes(cx.config.extent_bytes, SCRUB_RATE);
         pacer.mark(Task::Scrub, cx.now);
         self.paused_until = cx.now.plus(pacer.pause_after(cx.now, work));
         cx.config.volume.checkpoints.scrubbed_bytes.add(cx.config.extent_bytes);

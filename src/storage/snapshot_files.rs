@@ -75,7 +75,8 @@ fn list_snapshot_files(
             snapshot_files.pages.files.push((file_number, len));
         }
     }
-    let (log_base, mut version_error) = (log.superblock().hard_state.base.index, None);
+    let log_base = log.superblock().hard_state.base.index;
+    let mut version_error = None;
     for same_index_files in files.chunk_by(|left, right| left.snapshot_index() == right.snapshot_index()) {
         let index = same_index_files[0].snapshot_index().expect("only files with an index remain");
         let mut candidates = same_index_files.to_vec();
@@ -160,9 +161,11 @@ fn read_info_once(
     let SealedSnapshot { trailer, base } = snapshot::inspect(disk, cluster, file)?;
     let mut first_page = BlockMut::zeroed(PAGE);
     disk.read(file, 0, first_page.bytes_mut())?;
-    let (version, supported) = (state::format_version(first_page.bytes()), pages::VERSION);
+    let version = state::format_version(first_page.bytes());
+    let supported = pages::VERSION;
     if let Some(found) = version.filter(|found| ![state::VERSION, supported].contains(found)) {
-        let (written_by, current_build) = (trailer.build, Build::current());
+        let written_by = trailer.build;
+        let current_build = Build::current();
         return Err(SnapshotFileError::UnsupportedVersion { file, found, supported, written_by, current_build });
     }
     let damage_error = |reason| SnapshotFileError::Damaged { file, reason };

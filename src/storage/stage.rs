@@ -130,7 +130,8 @@ impl Storage {
 
     /// Describes the work in progress.
     pub fn describe_progress(&self) -> String {
-        let (load, checkpoint) = (self.load.as_ref().map(|load| load.base.index), self.checkpointer.active_index());
+        let load = self.load.as_ref().map(|load| load.base.index);
+        let checkpoint = self.checkpointer.active_index();
         format!(
             "storage: loading {load:?}, saving {checkpoint:?}, {}, {}",
             self.cx.pages.describe(),
@@ -203,7 +204,8 @@ impl Storage {
 
     fn on_state_event(&mut self, event: StateEvent) {
         let can_checkpoint = self.can_checkpoint();
-        let (cx, checkpointer) = (&mut self.cx, &mut self.checkpointer);
+        let cx = &mut self.cx;
+        let checkpointer = &mut self.checkpointer;
         match event {
             StateEvent::Found(id, found) => self.repair_server.on_found(id, found, checkpointer),
             StateEvent::Replaced => self.pending_replacements -= 1,
@@ -281,7 +283,8 @@ impl Storage {
             self.cx.send_to_apply(StateRequest::Install { leaves: self.pager.loader.take_loaded(), offsets });
         }
         let mut deadline = self.poll_load();
-        let (cx, checkpointer) = (&mut self.cx, &mut self.checkpointer);
+        let cx = &mut self.cx;
+        let checkpointer = &mut self.checkpointer;
         if cx.pages.volume.lacks_page_space.read() > 0 {
             self.senders.end_obsolete(&cx.pages);
         }
@@ -302,7 +305,8 @@ impl Storage {
         deadline = deadline.min(self.repair_server.poll(cx, checkpointer));
         deadline = deadline.min(self.poll_checkpoint());
 
-        let (cx, checkpointer) = (&mut self.cx, &self.checkpointer);
+        let cx = &mut self.cx;
+        let checkpointer = &self.checkpointer;
         // Loaded leaves cannot be evicted while they wait in the channel.
         deadline = deadline.min(match cx.channels.apply.0.free_slots() {
             0 => cx.now.plus(channel::RETRY_INTERVAL),
@@ -315,7 +319,8 @@ impl Storage {
     }
 
     fn poll_checkpoint(&mut self) -> Nanos {
-        let (can_begin, checkpointer) = (self.can_checkpoint(), &mut self.checkpointer);
+        let can_begin = self.can_checkpoint();
+        let checkpointer = &mut self.checkpointer;
         let needs_index = self.cold_leaves.is_some() || checkpointer.index.is_searching();
         let deadline = checkpointer.poll(&mut self.cx, &mut self.scrubber, can_begin, needs_index);
         if std::mem::take(&mut self.owes_continue) {
@@ -330,7 +335,9 @@ impl Storage {
 
     fn poll_load(&mut self) -> Nanos {
         let Some(load) = self.load.as_mut().filter(|load| load.is_paused) else { return Nanos::MAX };
-        let (base, kind, has_dropped_state) = (load.base, load.kind, load.has_dropped_state);
+        let base = load.base;
+        let kind = load.kind;
+        let has_dropped_state = load.has_dropped_state;
         match load.step(&mut self.cx) {
             Ok(None) => return if load.has_work() { self.cx.now } else { Nanos::MAX },
             Ok(Some(loaded)) => {
@@ -367,7 +374,8 @@ impl Storage {
     }
 
     fn publish_metrics(&self) {
-        let (volume, index) = (&self.cx.config.volume, &self.checkpointer.index);
+        let volume = &self.cx.config.volume;
+        let index = &self.checkpointer.index;
         let counters = &volume.checkpoints;
         if self.checkpointer.active_index().is_some() {
             volume.pacer.mark(Task::Checkpoint, self.cx.now);

@@ -180,7 +180,8 @@ impl VolumeStats {
 
     /// Whether the directory has used more than half of its limit. Pages and spill files count before the next measurement.
     pub(crate) fn is_space_short(&self) -> bool {
-        let (limit, spill_bytes) = (self.disk_limit.read(), self.spill_bytes.load(Ordering::Relaxed));
+        let limit = self.disk_limit.read();
+        let spill_bytes = self.spill_bytes.load(Ordering::Relaxed);
         limit > 0 && self.used_bytes.read().max(self.page_bytes.read() + spill_bytes) > limit / 2
     }
 

@@ -72,7 +72,8 @@ fn can_issue(certificate: &[u8]) -> ASN1Result<bool> {
     };
     let [version, extensions] = [0, 3].map(|tag| fields.iter().find(|field| field.tag() == Tag::context(tag)));
     let Some(extensions) = extensions else { return Ok(version.is_none()) };
-    let (mut is_authority, mut can_sign) = (false, true);
+    let mut is_authority = false;
+    let mut can_sign = true;
     for extension in elements(extensions.value())? {
         let [name, .., value] = &nested_elements(&extension)?[..] else { return Ok(false) };
         match name.value() {

@@ -18,14 +18,16 @@ fn params(name: &str) -> CertificateParams {
 /// Returns whether the certificate is accepted, in this order, by a door as a client certificate, by a node that connects to a
 /// peer, and by a client as a server certificate.
 fn accepted_by(ca: &Path, certificate: &CertificateDer<'static>, key: &KeyPair) -> [bool; 3] {
-    let (trust, now) = (TrustStore::load(ca, None).unwrap(), UnixTime::now());
+    let trust = TrustStore::load(ca, None).unwrap();
+    let now = UnixTime::now();
     let name = ServerName::try_from("localhost").unwrap();
     let config = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();
     let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
     let config = config.with_no_client_auth().with_single_cert(vec![certificate.clone()], key).unwrap();
     let mut server = ServerConnection::new(config.into()).unwrap();
     let mut client = ClientConnection::new(client_config(ca, None).unwrap(), name.clone()).unwrap();
-    let (mut hello, mut response) = (Vec::new(), Vec::new());
+    let mut hello = Vec::new();
+    let mut response = Vec::new();
     client.write_tls(&mut hello).unwrap();
     server.read_tls(&mut &hello[..]).unwrap();
     server.process_new_packets().unwrap();
@@ -51,7 +53,8 @@ fn only_an_authority_issues_certificates() {
         (IsCa::NoCa, vec![], false),
         (authority(), vec![KeyUsagePurpose::DigitalSignature], false),
     ] {
-        let (case, key) = (format!("{is_ca:?} with {usages:?}"), KeyPair::generate().unwrap());
+        let case = format!("{is_ca:?} with {usages:?}");
+        let key = KeyPair::generate().unwrap();
         let mut issuer_params = params("listed");
         issuer_params.is_ca = is_ca;
         issuer_params.key_usages = usages;

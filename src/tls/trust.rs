@@ -144,7 +144,8 @@ fn load_crls(
             return Err(tls_error(file, reason));
         };
         if !authorities.iter().any(|authority| cert_info::subject(authority) == Some(issuer)) {
-            let (issuer, ca) = (super::name::format_rfc2253(issuer).unwrap_or_default(), ca.display());
+            let issuer = super::name::format_rfc2253(issuer).unwrap_or_default();
+            let ca = ca.display();
             return Err(tls_error(file, format!("its issuer {issuer:?} is not in {ca}; add that certificate there")));
         }
     }

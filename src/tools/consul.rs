@@ -69,7 +69,8 @@ pub fn run(args: &[String]) -> Result<()> {
     }
     prepare_data_dir(&mut plan)?;
     let secrets = plan.config.doors.consul.secrets.clone();
-    let (registrar, token) = (register::start(plan.endpoint, secrets.admin, plan.definitions), secrets.default);
+    let registrar = register::start(plan.endpoint, secrets.admin, plan.definitions);
+    let token = secrets.default;
     let reload = move || -> Result<()> {
         let (settings, warnings) = reload_settings()?;
         let plan = self::build_plan(settings, warnings)?;

@@ -102,7 +102,9 @@ pub fn run(args: Args) -> Result<()> {
     while !stop_requested.load(Ordering::Relaxed) {
         for node in &mut nodes {
             if let Some(exit_status) = node.poll_exit() {
-                let (id, log, dir) = (node.spec.id, node.spec.log.display(), dir.display());
+                let id = node.spec.id;
+                let log = node.spec.log.display();
+                let dir = dir.display();
                 eprintln!(
                     "node {id} has died ({exit_status}); its log is {log}; start it with `quorate dev restart {id} --data {dir}`"
                 );
@@ -180,7 +182,8 @@ fn stop(nodes: &mut [Node]) {
 
 /// Replaces `cluster.json` atomically, so that readers never see a partial file.
 fn write_cluster_file(dir: &Path, nodes: &[Node]) -> Result<()> {
-    let (temp_path, path) = (dir.join("cluster.json.new"), dir.join("cluster.json"));
+    let temp_path = dir.join("cluster.json.new");
+    let path = dir.join("cluster.json");
     let node_objects: Vec<_> = nodes.iter().map(Node::to_json).collect();
     let text = format!("{:#}\n", serde_json::json!({ "nodes": node_objects }));
     std::fs::write(&temp_path, text).and_then(|()| std::fs::rename(&temp_path, &path)).map_err(|e| path_error(&path, e))

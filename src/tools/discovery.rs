@@ -24,7 +24,9 @@ pub fn query_members<'p>(
 ) -> Result<Vec<MembersResult>> {
     let secrets = runtime::load_secrets(config)?;
     let spawn_query = |address: &str| {
-        let (address, tls, secrets) = (address.to_owned(), tls.cloned(), secrets.clone());
+        let address = address.to_owned();
+        let tls = tls.cloned();
+        let secrets = secrets.clone();
         std::thread::spawn(move || query_member(&address, tls.as_ref(), secrets.as_ref()))
     };
     let threads: Vec<_> = addresses.map(spawn_query).collect();

@@ -68,7 +68,8 @@ impl Report {
     }
 
     fn add(&mut self, topic: &str, severity: &str, message: impl Into<String>, remedy: impl Into<String>) {
-        let (message, remedy) = (message.into(), remedy.into());
+        let message = message.into();
+        let remedy = remedy.into();
         self.0.push(json!({ "topic": topic, "severity": severity, "message": message, "remedy": remedy }));
     }
 
@@ -211,7 +212,8 @@ fn check_credentials(config: &Config, report: &mut Report) {
         Ok(certs) => certs,
         Err(error) => return report.error("certificates", "critical", &error),
     };
-    let (now_ms, warning_cutoff_ms) = (runtime::wall_ms(), runtime::wall_ms() + admin::EXPIRY_WARNING_MS);
+    let now_ms = runtime::wall_ms();
+    let warning_cutoff_ms = runtime::wall_ms() + admin::EXPIRY_WARNING_MS;
     for tls::CertInfo { kind, file, expires_at, .. } in certs {
         let message = format!("the {kind} in {} is valid until {expires_at}", file.display());
         let remedy = "Renew it: a running node reloads it automatically.";

@@ -84,7 +84,9 @@ fn build_plan(args: &[String]) -> Result<StartupPlan> {
 
 /// Converts raw values into `Settings`. Also returns warnings for flags that have no effect.
 fn apply_settings(raw_values: RawSettings) -> Result<(Settings, Vec<String>)> {
-    let (mut settings, mut warnings, mut ignored_flags) = (Settings::new(), Vec::new(), Vec::new());
+    let mut settings = Settings::new();
+    let mut warnings = Vec::new();
+    let mut ignored_flags = Vec::new();
     for (flag, value) in raw_values.values {
         match flag.effect {
             Effect::Set(setter) => setter(&mut settings, &value).with_context(|| format!("--{}={value}", flag.name))?,
@@ -121,7 +123,8 @@ fn prepare_data_dir(plan: &mut StartupPlan) -> Result<()> {
         join::check_founder(plan)?;
     }
     let (cluster, _) = runtime::format(&plan.config, plan.is_joining)?;
-    let (data_dir, node) = (data_dir.display(), plan.config.node);
+    let data_dir = data_dir.display();
+    let node = plan.config.node;
     tracing::info!("{data_dir} was empty, and has been formatted for node {node} of cluster {cluster}");
     Ok(())
 }

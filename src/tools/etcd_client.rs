@@ -66,7 +66,8 @@ impl EtcdClient {
         request: &Request,
         mut on_message: impl FnMut(Response) -> Result<()>,
     ) -> Result<()> {
-        let (mut out, mut buf) = (Vec::new(), vec![0; 256 << 10]);
+        let mut out = Vec::new();
+        let mut buf = vec![0; 256 << 10];
         self.grpc.call(&mut out, rpc.path, &request.encode_to_vec());
         loop {
             self.send(&out)?;
@@ -93,7 +94,8 @@ impl EtcdClient {
 
     /// Passes a snapshot to `write` as it arrives. Verifies the snapshot's checksum, and returns the snapshot's length.
     pub fn snapshot(&mut self, mut write: impl FnMut(&[u8]) -> Result<()>) -> Result<u64> {
-        let (mut checksum, mut length) = (ChecksumVerifier::default(), 0);
+        let mut checksum = ChecksumVerifier::default();
+        let mut length = 0;
         self.call(rpc::SNAPSHOT, &EmptyRequest {}, |SnapshotResponse { blob, .. }| {
             checksum.update(&blob);
             length += blob.len() as u64;

@@ -43,7 +43,8 @@ pub fn run(export: Export) -> Result<()> {
 }
 
 fn export_etcd(args: Args) -> Result<()> {
-    let (path, temp_path) = (&args.file, temp_path_for(&args.file)?);
+    let path = &args.file;
+    let temp_path = temp_path_for(&args.file)?;
     let size_bytes = save(&args, &temp_path).and_then(|size_bytes| {
         publish(&temp_path, path).with_context(|| path.display().to_string())?;
         Ok(size_bytes)

@@ -58,7 +58,8 @@ pub fn open(
 /// Returns the proof that answers a node's challenge for its admin token. Returns `None` if `challenge` is not such a challenge,
 /// or if this client does not know the token.
 fn prove_token(endpoint: &AdminEndpoint, challenge: &Value, request_line: &str) -> Option<String> {
-    let (file, nonce) = (challenge["token_file"].as_str()?, challenge["nonce"].as_str()?.parse().ok()?);
+    let file = challenge["token_file"].as_str()?;
+    let nonce = challenge["nonce"].as_str()?.parse().ok()?;
     let token = token::read(file.as_ref(), endpoint.address).or_else(token::from_environment)?;
     Some(token::prove(&token, endpoint.address, nonce, request_line))
 }

@@ -43,7 +43,8 @@ fn describe_checkpoint(disk: &mut impl BlockingDisk, cluster: ClusterId, index: 
     let load_result = quorate_storage::load(base, &root, |file, offset, buf| disk.read(file, offset, buf));
     let verdict =
         load_result.as_ref().map_or_else(|error| format!("it cannot be loaded: {error}"), |_| "intact".into());
-    let (extents, bytes) = (root.extents.len(), root.total_bytes());
+    let extents = root.extents.len();
+    let bytes = root.total_bytes();
     out.push(format!("  the root of a checkpoint of {extents} extents, {bytes} bytes: {verdict}"));
     load_result.is_ok()
 }
@@ -108,7 +109,8 @@ fn describe_copy(copy: &Result<Superblock, CopyError>) -> String {
 
 fn describe_superblock(superblock: &Superblock, out: &mut Vec<String>) {
     let Superblock { cluster, node, hard_state, .. } = superblock;
-    let (incarnation, boot) = (hard_state.incarnation, hard_state.boot);
+    let incarnation = hard_state.incarnation;
+    let boot = hard_state.boot;
     out.push(format!("cluster {cluster}, node {node}, incarnation {incarnation}, boot {boot}"));
     let vote = hard_state.vote.map_or("none".into(), |node| format!("node {node}"));
     out.push(format!(
@@ -147,7 +149,9 @@ fn describe_slot(recovery: &RecoveryPlan, slot: &Slot) -> String {
         format!("{} at offset {}", File::Segment(location.file), location.body_offset())
     });
     let summary = header.map_or("head unknown".into(), |header| {
-        let (epoch, count, bytes) = (header.epoch, header.count, header.length);
+        let epoch = header.epoch;
+        let count = header.count;
+        let bytes = header.length;
         format!("epoch {epoch}, {count} commands, {bytes} bytes, chain {:?}", header.chain)
     });
     let state = match state {
@@ -192,7 +196,8 @@ mod tests {
         let bytes = disk.files.get_mut(&File::Segment(location.file)).unwrap();
         bytes[location.body_offset() as usize + 300] ^= 1;
         disk.files.get_mut(&File::Superblock).unwrap()[50] ^= 1;
-        let (original_files, mut lines) = (disk.files.clone(), Vec::new());
+        let original_files = disk.files.clone();
+        let mut lines = Vec::new();
         assert_eq!(describe(&mut disk, false, &mut lines), Ok(false));
         let text = lines.join("\n");
         assert_contains(&text, &["superblock copy 0 at 0: damaged", "batch 3: UNKNOWN, was durable once"]);

@@ -196,7 +196,8 @@ fn print_seal(nodes: &AdminTargets) {
 fn run_command(nodes: &AdminTargets, target: &str) -> Result<Value> {
     let id =
         nodes::send_command(&nodes.node_with_leader()?.endpoint, "POST", &format!("/move/{target}"))?["command"].take();
-    let (mut step_count, mut note_count) = (0, 0);
+    let mut step_count = 0;
+    let mut note_count = 0;
     loop {
         let command = fetch_report(nodes)?["command"].take();
         if command["id"] != id {
@@ -223,7 +224,8 @@ fn run_command(nodes: &AdminTargets, target: &str) -> Result<Value> {
 
 /// Prints the progress of copying etcd's data, until the copy has been verified.
 fn await_verification(nodes: &AdminTargets) -> Result<()> {
-    let (mut last_line, mut printed_at) = (String::new(), Instant::now());
+    let mut last_line = String::new();
+    let mut printed_at = Instant::now();
     loop {
         let report = fetch_report(nodes)?;
         if let Some(error) = report["verification"]["failure"].as_str() {

@@ -111,7 +111,8 @@ impl AdminTargets {
     /// Fetches the status of all members from the first node that responds, and moves that node to the front of the address list.
     /// Also appends the admin addresses that the node reports to that list, as fallbacks for later calls.
     pub fn overview(&mut self) -> Result<Value> {
-        let (mut addresses_to_try, mut failures) = (self.addresses()?, Vec::new());
+        let mut addresses_to_try = self.addresses()?;
+        let mut failures = Vec::new();
         for (index, endpoint) in self.endpoints()?.iter().enumerate() {
             match fetch_json(endpoint, "/cluster", "members") {
                 Ok(cluster) => {

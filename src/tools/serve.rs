@@ -28,7 +28,8 @@ pub fn run(args: ZooCfgArgs) -> Result<()> {
     let (config, warnings) = args.load(false).context(InvalidConfig)?;
     let warnings: Vec<String> = warnings.iter().map(|warning| format!("zoo.cfg: {warning}")).collect();
     init_logging(config.log, &warnings);
-    let (file, initial_config) = (args.base.config.clone(), config.clone());
+    let file = args.base.config.clone();
+    let initial_config = config.clone();
     let reload = move || reload_config(&args, &initial_config).map_err(error::message);
     let reloader = file.map(|file| Reloader::new(vec![file], reload));
     Ok(runtime::serve(config, reloader.into_iter().collect())?)
@@ -99,7 +100,8 @@ struct RecentLines;
 
 impl<S: Subscriber> Layer<S> for RecentLines {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let (mut text, mut time) = (String::new(), String::new());
+        let mut text = String::new();
+        let mut time = String::new();
         event.record(&mut |field: &Field, value: &dyn Debug| match field.name() {
             "message" => text.insert_str(0, &format!("{value:?}")),
             name => text.push_str(&format!(" {name}={value:?}")),

@@ -54,8 +54,9 @@ pub fn run(action: Action) -> Result<()> {
         Action::Save { file: None, stale, backup, nodes } => backup.run(stale, nodes),
         Action::Verify { file } => {
             let (_, verified_snapshot, _, (records, bytes)) = standalone::read(&file, runtime::budget::default() / 2)?;
-            let (file, cluster, index) =
-                (file.display(), verified_snapshot.trailer.cluster, verified_snapshot.trailer.index);
+            let file = file.display();
+            let cluster = verified_snapshot.trailer.cluster;
+            let index = verified_snapshot.trailer.index;
             println!("{file}: cluster {cluster}, batch {index}, {records} records, {bytes} bytes of state: intact");
             Ok(())
         }

@@ -20,7 +20,8 @@ pub fn format_table(headers: &[&str], rows: &[Vec<String>]) -> String {
 
 /// Formats a byte count in the largest binary unit in which it is at least 1.
 pub fn format_bytes(size_bytes: u64) -> String {
-    let (mut value, mut unit) = (size_bytes as f64, 0);
+    let mut value = size_bytes as f64;
+    let mut unit = 0;
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     while value >= 1024.0 && unit + 1 < UNITS.len() {
         value /= 1024.0;

@@ -37,7 +37,8 @@ pub fn run(args: &Args) -> Result<()> {
             format!("minute-{}", minute.with_context(|| format!("--at {time}: not a time such as 14:03"))?)
         }
     };
-    let (target, mut failures) = (format!("/trace?select={selector}"), Vec::new());
+    let target = format!("/trace?select={selector}");
+    let mut failures = Vec::new();
     for endpoint in args.nodes.endpoints()? {
         let (code, body) = match http::request(&endpoint, "GET", &target, REQUEST_TIMEOUT) {
             Ok(response) => response,

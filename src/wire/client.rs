@@ -80,7 +80,8 @@ const WINDOW_UPDATE_BYTES: u32 = 1 << 30;
 impl GrpcClient {
     /// Resets the client for a new connection. Returns the first bytes to send.
     pub fn connect(&mut self) -> Vec<u8> {
-        let (token, authority) = (std::mem::take(&mut self.token), std::mem::take(&mut self.authority));
+        let token = std::mem::take(&mut self.token);
+        let authority = std::mem::take(&mut self.authority);
         let window = INITIAL_WINDOW.into();
         *self = GrpcClient {
             next_stream_id: 1,
@@ -210,11 +211,13 @@ impl GrpcClient {
     /// Processes bytes from the server. Appends acknowledgements and unblocked messages to `out`.
     pub fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<Vec<GrpcEvent>, GrpcError> {
         self.input.extend_from_slice(bytes);
-        let (input, mut events) = (std::mem::take(&mut self.input), Vec::new());
+        let input = std::mem::take(&mut self.input);
+        let mut events = Vec::new();
         let mut rest = &input[..];
         while let Some(frame) = parse_frame(rest)? {
             rest = &rest[frame::HEADER_BYTES + frame.body.len()..];
-            let (stream, end_stream) = (frame.stream, frame.flags & frame::END_STREAM != 0);
+            let stream = frame.stream;
+            let end_stream = frame.flags & frame::END_STREAM != 0;
             match frame.kind {
                 frame::SETTINGS if frame.flags & frame::ACK == 0 => {
                     put_frame_header(out, 0, frame::SETTINGS, frame::ACK, 0);
@@ -235,7 +238,8 @@ impl GrpcClient {
                 }
                 frame::GOAWAY => return Err(GrpcError::GoAway(frame.body.to_vec())),
                 frame::HEADERS => {
-                    let (mut code, mut text) = (None, String::new());
+                    let mut code = None;
+                    let mut text = String::new();
                     let on_header = |name: &[u8], value: &[u8]| match name {
                         b"grpc-status" => code = std::str::from_utf8(value).ok().and_then(|code| code.parse().ok()),
                         b"grpc-message" => text = String::from_utf8_lossy(value).into_owned(),

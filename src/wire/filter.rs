@@ -82,7 +82,9 @@ enum Condition {
 impl Filter {
     /// Parses and type-checks a filter.
     pub fn new(text: &str, fields: &'static Fields) -> Result<Filter, FilterError> {
-        let (mut pattern_count, mut term_count, mut pattern_bytes) = (0, 0, 0);
+        let mut pattern_count = 0;
+        let mut term_count = 0;
+        let mut pattern_bytes = 0;
         let mut check_term = |term: parse::Comparison| {
             pattern_count += usize::from(term.operator == Operator::Matches);
             term_count += 1;

@@ -59,7 +59,9 @@ mod tests {
     fn parts_decompress_to_one_text() {
         let text: Vec<u8> = (0..300_000u64).flat_map(|n| format!("{} ", n * n % 1009).into_bytes()).collect();
         for part_len in [1_000, 70_000, text.len()] {
-            let (mut compressor, mut gzip, mut gzip_bytes) = (Compressor::default(), GzipStream::default(), Vec::new());
+            let mut compressor = Compressor::default();
+            let mut gzip = GzipStream::default();
+            let mut gzip_bytes = Vec::new();
             let part_count = text.chunks(part_len).count();
             for (index, part) in text.chunks(part_len).enumerate() {
                 gzip.put(&mut compressor, part, index + 1 == part_count, &mut gzip_bytes);
@@ -73,7 +75,9 @@ mod tests {
 
     #[test]
     fn an_empty_last_part_ends_the_stream() {
-        let (mut compressor, mut gzip, mut gzip_bytes) = (Compressor::default(), GzipStream::default(), Vec::new());
+        let mut compressor = Compressor::default();
+        let mut gzip = GzipStream::default();
+        let mut gzip_bytes = Vec::new();
         gzip.put(&mut compressor, b"hello", false, &mut gzip_bytes);
         gzip.put(&mut compressor, b"", true, &mut gzip_bytes);
         let mut plain_text = String::new();

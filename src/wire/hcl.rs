@@ -161,7 +161,8 @@ impl Parser<'_> {
         let Some((name, body)) = rest.split_once('\n').filter(|(name, _)| !name.trim().is_empty()) else {
             return self.syntax_error("a heredoc delimiter");
         };
-        let (delimiter, mut lines) = (name.trim(), Vec::new());
+        let delimiter = name.trim();
+        let mut lines = Vec::new();
         for line in body.split_inclusive('\n') {
             if line.trim() == delimiter {
                 let length: usize = lines.iter().map(|line: &&str| line.len()).sum();

@@ -54,7 +54,8 @@ impl Decoder {
     pub fn decode(&mut self, mut block: &[u8], mut on_header: impl FnMut(&[u8], &[u8])) -> Result<(), DecodeError> {
         // A one-byte index can expand to a whole table entry, so limit the decoded size. The limit allows any use of the static
         // table, but only a few repetitions of large dynamic entries.
-        let (mut decoded_bytes, decoded_max) = (0, BLOCK_MAX.min(3 * DEFAULT_TABLE_BYTES + 64 * block.len()));
+        let mut decoded_bytes = 0;
+        let decoded_max = BLOCK_MAX.min(3 * DEFAULT_TABLE_BYTES + 64 * block.len());
         while let Some(&first_byte) = block.first() {
             if first_byte & 0x80 != 0 {
                 let index = take_int(&mut block, 7).ok_or_else(|| decode_error("malformed index"))?;
@@ -195,7 +196,10 @@ const SYMBOLS: [u8; 256] = build_huffman_tables().1;
 
 const fn build_huffman_tables() -> ([CodeRange; CODE_LENGTH_COUNT], [u8; 256]) {
     let mut ranges = [CodeRange { bits: 0, first: 0, end: 0, first_symbol: 0 }; CODE_LENGTH_COUNT];
-    let (mut symbols, mut symbol_count, mut code, mut bits) = ([0; 256], 0, 0u64, CODE_BITS_MIN);
+    let mut symbols = [0; 256];
+    let mut symbol_count = 0;
+    let mut code = 0u64;
+    let mut bits = CODE_BITS_MIN;
     while bits <= CODE_BITS_MAX {
         let first = code << (32 - bits);
         let first_symbol = symbol_count;
@@ -218,7 +222,9 @@ const fn build_huffman_tables() -> ([CodeRange; CODE_LENGTH_COUNT], [u8; 256]) {
 
 /// Decodes a Huffman-coded string. Returns `None` for an invalid code or invalid padding.
 fn huffman_decode(input: &[u8], out: &mut Vec<u8>) -> Option<()> {
-    let (mut bit_buffer, mut bit_count, mut rest) = (0u64, 0u32, input.iter());
+    let mut bit_buffer = 0u64;
+    let mut bit_count = 0u32;
+    let mut rest = input.iter();
     loop {
         while bit_count <= 56
             && let Some(&byte) = rest.next()
@@ -336,7 +342,8 @@ mod tests {
 
     #[test]
     fn a_small_block_cannot_repeat_a_large_entry() {
-        let (mut decoder, mut block) = (Decoder::default(), Vec::new());
+        let mut decoder = Decoder::default();
+        let mut block = Vec::new();
         put_header(&mut block, (0, b"name"), &[1; 4000]);
         block[0] |= 0x40; // Set incremental indexing, which adds the header to the dynamic table at index 62.
         decoder.decode(&block, |_, _| {}).unwrap();

@@ -156,8 +156,10 @@ fn read_head<'a, 'h>(
         }
         Err(_) => return Err(ParseResult::Invalid(400, "the request is not valid HTTP")),
     };
-    let (method, target) = (request.method.unwrap_or_default(), request.path.unwrap_or_default());
-    let (headers, is_http10) = (Headers(request.headers), request.version == Some(0));
+    let method = request.method.unwrap_or_default();
+    let target = request.path.unwrap_or_default();
+    let headers = Headers(request.headers);
+    let is_http10 = request.version == Some(0);
     let should_close = headers.should_close(is_http10);
     let (body_len, is_chunked) =
         headers.body_framing().ok_or(ParseResult::Invalid(400, "Content-Length or Transfer-Encoding is invalid"))?;
@@ -263,7 +265,8 @@ pub fn percent_decode(text: &[u8], plus_as_space: bool) -> Option<Vec<u8>> {
     if !text.iter().any(|byte| matches!(byte, b'%' | b'+')) {
         return Some(text.to_vec());
     }
-    let (mut out, mut rest) = (Vec::with_capacity(text.len()), text);
+    let mut out = Vec::with_capacity(text.len());
+    let mut rest = text;
     while let Some((&byte, tail)) = rest.split_first() {
         rest = tail;
         match byte {
@@ -288,7 +291,8 @@ pub fn percent_encode(path: &[u8]) -> String {
 
 /// Appends a number in decimal.
 pub fn put_decimal(out: &mut Vec<u8>, mut number: u64) {
-    let (mut digits, mut offset) = ([0; 20], 20);
+    let mut digits = [0; 20];
+    let mut offset = 20;
     loop {
         offset -= 1;
         digits[offset] = b'0' + (number % 10) as u8;
@@ -357,10 +361,14 @@ mod tests {
 
     /// Feeds `stream` to a reader, `step` bytes at a time. Returns a summary of each request and the bytes that the reader wrote.
     fn read_requests(stream: &[u8], step: usize) -> (Vec<String>, Vec<u8>) {
-        let (mut reader, mut requests, mut out) = (RequestReader::default(), Vec::new(), Vec::new());
-        let (mut start, mut end) = (0, step.min(stream.len()));
+        let mut reader = RequestReader::default();
+        let mut requests = Vec::new();
+        let mut out = Vec::new();
+        let mut start = 0;
+        let mut end = step.min(stream.len());
         loop {
-            let (mut input, mut headers) = (&stream[start..end], EMPTY_HEADERS);
+            let mut input = &stream[start..end];
+            let mut headers = EMPTY_HEADERS;
             match reader.take(&mut input, &mut headers, 100, &mut out) {
                 ParseResult::Complete(Request { method, target, body, .. }) => {
                     requests.push(format!("{method} {target} {}", String::from_utf8_lossy(&body)));
@@ -441,7 +449,9 @@ mod tests {
             format!("PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n{}0\r\n\r\n", chunk.repeat(1000))
         };
         let status_for = |extension_len| {
-            let (mut reader, mut out, stream) = (RequestReader::default(), Vec::new(), stream(extension_len));
+            let mut reader = RequestReader::default();
+            let mut out = Vec::new();
+            let stream = stream(extension_len);
             let mut headers = EMPTY_HEADERS;
             let result = reader.take(&mut stream.as_bytes(), &mut headers, 1000, &mut out);
             if let ParseResult::Invalid(status, _) = result { status } else { 200 }

@@ -114,7 +114,8 @@ fn encode_message(schema: &Schema, value: &Value, out: &mut Vec<u8>, remaining_d
     if remaining_depth == 0 {
         return Err(DecodeError("the request is nested too deeply".into()));
     }
-    let (mut seen_fields, mut has_oneof) = (0u64, false);
+    let mut seen_fields = 0u64;
+    let mut has_oneof = false;
     for (name, value) in object {
         let Some(index) = schema.fields.iter().position(|field| matches_name(field.name, name)) else { continue };
         let field = &schema.fields[index];
@@ -321,7 +322,9 @@ mod tests {
 
     #[test]
     fn schema_mismatches_are_reported() {
-        let (header, watch, compare) = (ResponseHeader::schema(), WatchResponse::schema(), Compare::schema());
+        let header = ResponseHeader::schema();
+        let watch = WatchResponse::schema();
+        let compare = Compare::schema();
         for (schema, value, expected) in [
             (header, json!({ "member_id": "x" }), "member_id"),
             (header, json!({ "member_id": "+1" }), "member_id"),
@@ -344,7 +347,8 @@ mod tests {
     #[test]
     fn base64_has_no_padding_between_chunks() {
         for length in [0, 1, 767, 768, 769, 5000] {
-            let (bytes, mut out) = (Vec::from_iter((0..length).map(|n| n as u8)), Vec::new());
+            let bytes = Vec::from_iter((0..length).map(|n| n as u8));
+            let mut out = Vec::new();
             put_base64(&mut out, &bytes);
             assert_eq!(out, format!("{:?}", base64::engine::general_purpose::STANDARD.encode(bytes)).as_bytes());
         }

@@ -92,7 +92,8 @@ pub fn take_head<'a, const N: usize>(input: &mut &'a [u8]) -> Result<Option<Resp
         Ok(Status::Partial) => return Ok(None),
         Err(error) => return Err(DecodeError(format!("the response is not valid HTTP/1.1: {error}"))),
     }
-    let (status, reason) = (head.code.unwrap_or_default(), head.reason.unwrap_or_default());
+    let status = head.code.unwrap_or_default();
+    let reason = head.reason.unwrap_or_default();
     Ok(Some(Response { status, reason, headers, body: Cow::Borrowed(&[]) }))
 }
 
@@ -133,7 +134,8 @@ mod tests {
         let stream = b"HTTP/1.1 200 OK\r\nX-Consul-Index: 7\r\ncontent-length: 4\r\n\r\ntrue\
             HTTP/1.1 404 Not Found\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n\
             HTTP/1.1 500 Oh\r\nConnection: close\r\n\r\n";
-        let (mut input, mut responses) = (&stream[..], Vec::new());
+        let mut input = &stream[..];
+        let mut responses = Vec::new();
         while let Some(response) = take_response(&mut input, 100).unwrap() {
             responses.push((response.status, response.body.to_vec(), response.should_close()));
         }

@@ -78,7 +78,8 @@ impl Schema {
     /// Copies the fields that have a known number and the expected wire type. Each field with a known number decrements
     /// `remaining_fields`, and the copy fails if none remain.
     fn copy_known_fields(&self, message: &[u8], remaining_fields: &mut usize) -> Result<Vec<u8>, InvalidMessage> {
-        let (mut reader, mut out) = (fields(message), Vec::new());
+        let mut reader = fields(message);
+        let mut out = Vec::new();
         for (number, value) in &mut reader {
             let Some(kind) = self.kind_of(number) else { continue };
             *remaining_fields = remaining_fields.checked_sub(1).ok_or(InvalidMessage::TooManyFields)?;

@@ -230,7 +230,8 @@ impl<C> Server<C> {
                 if stream % 2 == 0 {
                     return Err(connection_error(error::PROTOCOL_ERROR, "client stream ids must be odd"));
                 }
-                let (end_stream, bytes) = (flags & frame::END_STREAM != 0, frame.content()?);
+                let end_stream = flags & frame::END_STREAM != 0;
+                let bytes = frame.content()?;
                 if flags & frame::END_HEADERS != 0 {
                     return self.on_headers(stream, end_stream, bytes, out);
                 }
@@ -324,7 +325,8 @@ impl<C> Server<C> {
             return Err(connection_error(error::FLOW_CONTROL_ERROR, "DATA exceeds the flow-control window"));
         }
         self.return_credit(length, out);
-        let (stream, end_stream) = (frame.stream, frame.flags & frame::END_STREAM != 0);
+        let stream = frame.stream;
+        let end_stream = frame.flags & frame::END_STREAM != 0;
         if stream == 0 || stream > self.last_stream_id {
             return Err(connection_error(error::PROTOCOL_ERROR, "DATA on a stream that was never opened"));
         }

@@ -79,7 +79,9 @@ impl MessageReader {
         let Some((&[first_byte, second_byte], rest)) = input.split_first_chunk::<2>() else {
             return Ok(Some(ReadResult::Incomplete(2)));
         };
-        let (opcode, is_final, length) = (first_byte & 0xf, first_byte & FIN != 0, usize::from(second_byte & !MASKED));
+        let opcode = first_byte & 0xf;
+        let is_final = first_byte & FIN != 0;
+        let length = usize::from(second_byte & !MASKED);
         if first_byte & 0x70 != 0 {
             return protocol_error("reserved bits are set");
         }
@@ -101,7 +103,8 @@ impl MessageReader {
         if length > (message_max - buffered_len) as u64 {
             return Err((close_code::TOO_BIG, "the message is too long"));
         }
-        let (length, header_len) = (length as usize, 2 + extended_len + 4);
+        let length = length as usize;
+        let header_len = 2 + extended_len + 4;
         let Some((body, rest)) = rest.split_at_checked(4 + length) else {
             return Ok(Some(ReadResult::Incomplete(header_len + length)));
         };
@@ -190,13 +193,15 @@ mod tests {
         let payload = vec![b'x'; 66_000];
         let parts = [frame(1, b"a "), frame(0x89, b"hi"), frame(0, &payload[..300]), frame(0x80, &payload[300..])];
         let stream = parts.concat();
-        let (mut reader, mut out) = (MessageReader::default(), Vec::new());
+        let mut reader = MessageReader::default();
+        let mut out = Vec::new();
         let mut input = &stream[..];
         let result = reader.next_message(&mut input, &mut out, MESSAGE_MAX).unwrap();
         assert!(result == ReadResult::Message([b"a ", &payload[..]].concat()) && input.is_empty());
         assert_eq!(out, [0x8a, 2, b'h', b'i']);
         for end in 0..stream.len().min(400) {
-            let (mut reader, mut rest) = (MessageReader::default(), &stream[..end]);
+            let mut reader = MessageReader::default();
+            let mut rest = &stream[..end];
             let result = reader.next_message(&mut rest, &mut Vec::new(), MESSAGE_MAX).unwrap();
             assert!(matches!(result, ReadResult::Incomplete(needed) if needed > rest.len()), "{end}: {result:?}");
         }

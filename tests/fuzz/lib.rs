@@ -39,13 +39,15 @@ fn clear_counters() {
         static mut __start___sancov_cntrs: [u8; 0];
         static mut __stop___sancov_cntrs: [u8; 0];
     }
-    let (start, stop) = (&raw mut __start___sancov_cntrs, &raw mut __stop___sancov_cntrs);
+    let start = &raw mut __start___sancov_cntrs;
+    let stop = &raw mut __stop___sancov_cntrs;
     // SAFETY: the linker puts these symbols around the counters, and no other thread uses the counters.
     unsafe { start.cast::<u8>().write_bytes(0, stop.addr() - start.addr()) };
 }
 
 pub fn mutate_bytes(bytes: &mut Vec<u8>) {
-    let (size, size_max) = (bytes.len(), bytes.len() + 128);
+    let size = bytes.len();
+    let size_max = bytes.len() + 128;
     bytes.resize(size_max, 0);
     let size = libfuzzer_sys::fuzzer_mutate(bytes, size, size_max);
     bytes.truncate(size);

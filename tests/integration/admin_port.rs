@@ -71,7 +71,8 @@ fn each_call_requires_its_permission() {
         for caller in &callers {
             let is_allowed = permission.is_none_or(|permission| caller.permissions.contains(&permission));
             let response = request(caller, &call).expect(&call);
-            let (code, body) = (response.status, response.text());
+            let code = response.status;
+            let body = response.text();
             let context = format!("{call} by {}: {code} {body}", caller.subject);
             let log = node.log();
             let is_audited = |result: &str| {
@@ -189,10 +190,12 @@ fn admin_token_is_required_if_no_permissions_are_configured() {
 #[test]
 fn a_command_does_not_send_the_admin_token() {
     let impostor = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let (addr, (requests, receiver)) = (impostor.local_addr().unwrap().to_string(), std::sync::mpsc::channel());
+    let addr = impostor.local_addr().unwrap().to_string();
+    let (requests, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         for mut stream in impostor.incoming().flatten() {
-            let (mut request, body) = ([0; 4096], r#"{"error":"no","token_file":"/none","nonce":"1"}"#);
+            let mut request = [0; 4096];
+            let body = r#"{"error":"no","token_file":"/none","nonce":"1"}"#;
             let length = stream.read(&mut request).unwrap();
             requests.send(String::from_utf8_lossy(&request[..length]).into_owned()).unwrap();
             write!(stream, "HTTP/1.1 403 Forbidden\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();

@@ -59,7 +59,8 @@ fn start_cluster() -> Cluster {
 
 fn run_attacks(keys: usize, seconds: u64) -> Value {
     let mut cluster = start_cluster();
-    let (seconds, values_mib) = (env_or("QUORATE_SECONDS", seconds), env_or("QUORATE_VALUES_MIB", 20));
+    let seconds = env_or("QUORATE_SECONDS", seconds);
+    let values_mib = env_or("QUORATE_VALUES_MIB", 20);
     let leader = cluster.node(cluster.leader());
     let doors = BTreeMap::from(["etcd", "consul", "zk"].map(|door| (door, leader.address(door))));
     fill_consul(doors["consul"], keys);
@@ -71,7 +72,8 @@ fn run_attacks(keys: usize, seconds: u64) -> Value {
 
     cluster.set_step("attacking");
     let peak_memory_kib = || cluster.nodes().iter().map(|node| node.memory_kib("VmHWM")).collect::<Vec<_>>();
-    let (peaks_before, deadline) = (peak_memory_kib(), Instant::now() + Duration::from_secs(seconds));
+    let peaks_before = peak_memory_kib();
+    let deadline = Instant::now() + Duration::from_secs(seconds);
     let report = std::thread::scope(|scope| {
         let threads = attacks.iter().map(|attack| {
             scope.spawn(|| {
@@ -98,7 +100,9 @@ fn run_attacks(keys: usize, seconds: u64) -> Value {
 
 /// Alternates puts and linearizable reads. Latency is measured from each request's scheduled time, to avoid coordinated omission.
 fn measure_latency(client: &mut EtcdClient, deadline: Instant) -> Value {
-    let (mut due_at, mut latencies, mut errors) = (Instant::now(), Vec::new(), Vec::new());
+    let mut due_at = Instant::now();
+    let mut latencies = Vec::new();
+    let mut errors = Vec::new();
     while Instant::now() < deadline {
         std::thread::sleep(due_at.saturating_duration_since(Instant::now()));
         let (path, value) = if latencies.len() % 2 == 0 { (PUT, &b"client"[..]) } else { (RANGE, &b""[..]) };
@@ -159,7 +163,8 @@ fn fill_zookeeper(addr: SocketAddr, znodes: usize) {
 
 /// Writes `mib` MiB of values through the etcd door, enables authentication, and returns a client that has logged in.
 fn fill_etcd(addr: SocketAddr, mib: usize) -> EtcdClient {
-    let (mut client, root) = (EtcdClient::connect(addr, None).unwrap(), encode_pair(b"root", b"root"));
+    let mut client = EtcdClient::connect(addr, None).unwrap();
+    let root = encode_pair(b"root", b"root");
     for n in 0..(mib << 20) / VALUE_BYTES {
         client.put(format!("big/{n}").as_bytes(), &vec![b'x'; VALUE_BYTES]).unwrap();
     }

@@ -56,7 +56,8 @@ fn corrupt_leaf(data: &Path) {
 /// Damages every copy of the key's value in the page files. Damage at a fixed offset would not do: after many small checkpoints,
 /// it could hit a copy that is no longer used.
 fn corrupt_value(data: &Path, key: u32) {
-    let (needle, mut bytes) = (&value(key, 0)[..32], [0; 64]);
+    let needle = &value(key, 0)[..32];
+    let mut bytes = [0; 64];
     for file in crate::storage::page_files(data) {
         for offset in (0..file.metadata().unwrap().len()).step_by(64 << 10) {
             file.read_exact_at(&mut bytes, offset).unwrap();
@@ -76,7 +77,8 @@ fn start_and_connect(server: &mut Server) -> Client {
 #[ignore = "slow: writes a state of 280 MiB"]
 fn single_node_checkpoints_incrementally_and_reports_damage() {
     let dir = temp_dir();
-    let (data, snapshot) = (dir.join("node"), dir.join("saved"));
+    let data = dir.join("node");
+    let snapshot = dir.join("saved");
     let mut server = Server::new(&data);
     let mut client = start_and_connect(&mut server);
     write_values(&mut client, 0..KEYS, 0);
@@ -138,7 +140,8 @@ fn restore_into_small_memory(snapshot: &Path, data: &Path) {
 #[ignore = "slow: writes a state of 280 MiB"]
 fn member_fetches_damaged_leaf_and_delta_from_a_peer() {
     let cluster = Cluster::start_with(quorate(&[]), &["--disk", "4500M", "--memory", "200M"]);
-    let (leader, follower) = (cluster.leader(), cluster.follower());
+    let leader = cluster.leader();
+    let follower = cluster.follower();
     let connect = |id| cluster.node(id).client();
     write_values(&mut connect(leader), 0..KEYS, 0);
     make_checkpoint(&cluster.node(leader), &cluster.node(follower));

@@ -10,8 +10,10 @@ use testkit::{Process, Signal, http, quorate, temp_dir, wait_for};
 /// nothing.
 #[test]
 fn a_reload_reads_the_configuration_directory_again() {
-    let (dir, data) = (tempfile::tempdir().unwrap(), temp_dir());
-    let (socket, config_path) = (dir.path().join("socket"), |name: &str| dir.path().join(format!("{name}.json")));
+    let dir = tempfile::tempdir().unwrap();
+    let data = temp_dir();
+    let socket = dir.path().join("socket");
+    let config_path = |name: &str| dir.path().join(format!("{name}.json"));
     let define_service = |name: &str, port: u16| {
         let config = json!({ "service": { "name": name, "id": format!("{name} 1"), "port": port } });
         std::fs::write(config_path(name), config.to_string()).unwrap();

@@ -25,7 +25,8 @@ fn restart_node(dir: &Path, id: &str) -> Output {
 /// Starts three nodes, kills and restarts one of them, stops them all, and checks that the cluster resumes from its data.
 #[test]
 fn a_local_cluster_starts_stops_and_resumes() {
-    let (tmp, offset) = (temp_dir(), free_offset());
+    let tmp = temp_dir();
+    let offset = free_offset();
     let dir = &tmp.join("dev");
     let mut process = start_dev(dir, &["--nodes", "3", "--port-offset", &offset.to_string()]);
     let nodes = wait_for("three ready nodes", || read_nodes(dir));
@@ -72,7 +73,8 @@ fn one_node_needs_no_peers() {
 /// so the suggestion must be the total.
 #[test]
 fn the_advice_for_a_small_disk_works() {
-    let (tmp, offset) = (temp_dir(), free_offset().to_string());
+    let tmp = temp_dir();
+    let offset = free_offset().to_string();
     let dir = &tmp.join("dev");
     let flags = |disk| ["--nodes", "3", "--port-offset", offset.as_str(), "--disk", disk];
     let output = run_failing(&mut dev_command(dir, &flags("8M")));
@@ -87,8 +89,10 @@ fn the_advice_for_a_small_disk_works() {
 /// Another node already uses the ports and reports that it is ready. `quorate dev` must not mistake that node for its own.
 #[test]
 fn a_foreign_node_on_the_same_ports_is_detected() {
-    let (tmp, offset) = (temp_dir(), free_offset().to_string());
-    let (first_dir, second_dir) = (tmp.join("first"), tmp.join("second"));
+    let tmp = temp_dir();
+    let offset = free_offset().to_string();
+    let first_dir = tmp.join("first");
+    let second_dir = tmp.join("second");
     let _dev = start_dev(&first_dir, &["--port-offset", &offset]);
     wait_for("a ready node", || read_nodes(&first_dir));
     assert_contains(&run_failing(&mut dev_command(&second_dir, &["--port-offset", &offset])), &["is in use"]);

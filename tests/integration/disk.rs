@@ -93,7 +93,8 @@ fn full_disks_reject_only_new_data() {
 #[ignore = "needs root and loop devices"]
 fn a_member_fetches_the_largest_state_that_its_disk_is_planned_for() {
     let mut cluster = Cluster::on_small_disks(3, 200);
-    let (leader, lagging_id) = (cluster.leader(), cluster.follower());
+    let leader = cluster.leader();
+    let lagging_id = cluster.follower();
     let mut client = cluster.node(leader).client();
     let status_number =
         |cluster: &Cluster, id, path| wait_for(path, || cluster.node(id).status().pointer(path)?.as_u64());
@@ -195,7 +196,8 @@ fn a_slow_follower_disk_does_not_slow_its_clients() {
     cluster.set_step("writing through all nodes");
     let count_writes = |node: &Node| {
         let mut client = node.client();
-        let (started_at, mut write_count) = (Instant::now(), 0u64);
+        let started_at = Instant::now();
+        let mut write_count = 0u64;
         while started_at.elapsed().as_secs() < SECONDS {
             client.put(&[node.id as u8, write_count as u8], &[1; 100]).unwrap();
             write_count += 1;
@@ -226,14 +228,19 @@ fn a_slow_follower_disk_does_not_slow_its_clients() {
 fn small_disks_sustain_writes() {
     const KEYS: u64 = 50_000;
     const WRITERS: u64 = 8;
-    let (seconds, rate) = (env_or("QUORATE_SECONDS", 300), env_or("QUORATE_RATE", 10_000));
+    let seconds = env_or("QUORATE_SECONDS", 300);
+    let rate = env_or("QUORATE_RATE", 10_000);
     let cluster = Cluster::on_small_disks(3, 512);
-    let (is_stopping, completed_writes, max_wait_ms) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
+    let is_stopping = AtomicBool::new(false);
+    let completed_writes = AtomicU64::new(0);
+    let max_wait_ms = AtomicU64::new(0);
     let started_at = Instant::now();
     std::thread::scope(|scope| {
         for writer in 0..WRITERS {
-            let (cluster, is_stopping, completed_writes, max_wait_ms) =
-                (&cluster, &is_stopping, &completed_writes, &max_wait_ms);
+            let cluster = &cluster;
+            let is_stopping = &is_stopping;
+            let completed_writes = &completed_writes;
+            let max_wait_ms = &max_wait_ms;
             scope.spawn(move || {
                 let mut pipe = Pipe::connect(cluster.client_config()).unwrap();
                 let mut sent_count = 0u64;
@@ -262,8 +269,8 @@ fn small_disks_sustain_writes() {
             std::thread::sleep(Duration::from_secs(10));
             let disk_statuses: Vec<String> =
                 cluster.nodes().iter().map(|node| node.status()["disk"].to_string()).collect();
-            let (completed_writes, max_wait_ms) =
-                (completed_writes.load(Ordering::Relaxed), max_wait_ms.swap(0, Ordering::Relaxed));
+            let completed_writes = completed_writes.load(Ordering::Relaxed);
+            let max_wait_ms = max_wait_ms.swap(0, Ordering::Relaxed);
             let elapsed_s = started_at.elapsed().as_secs();
             println!(
                 "{elapsed_s:>5} s, {completed_writes} writes, longest wait {max_wait_ms} ms; {}",
@@ -295,7 +302,8 @@ fn a_directory_works_without_direct_io() {
         data.create(Superblock, 4096)?;
         data.open_file(Superblock)?.write_all_at(&[7; 4096], 0)?;
         drop(data);
-        let (data, mut bytes) = (DataDir::open_read_only(dir.path())?, [0; 1]);
+        let data = DataDir::open_read_only(dir.path())?;
+        let mut bytes = [0; 1];
         data.open_file(Superblock)?.read_exact_at(&mut bytes, 0)?;
         anyhow::Ok((data.uses_direct_io(), bytes))
     })();

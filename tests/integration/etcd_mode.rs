@@ -67,8 +67,12 @@ fn the_kubeadm_pod_runs_with_only_the_program_replaced() {
     let server_credentials = authority.issue("server", "/CN=cp1", &["cp1", "localhost", "127.0.0.1"], 30);
     let peer_credentials = authority.issue("peer", "/CN=cp1", &["cp1", "localhost", "127.0.0.1"], 30);
     let client_credentials = authority.issue("apiserver-etcd-client", "/CN=kube-apiserver", &["client"], 30);
-    let (client_addr, second_addr, peer_addr, metrics_addr) = (free_port(), free_port(), free_port(), free_port());
-    let (ca, data) = (authority.ca.display(), dir.join("data"));
+    let client_addr = free_port();
+    let second_addr = free_port();
+    let peer_addr = free_port();
+    let metrics_addr = free_port();
+    let ca = authority.ca.display();
+    let data = dir.join("data");
     let flags = [
         format!("--advertise-client-urls=https://{client_addr}"),
         format!("--cert-file={}", server_credentials.cert.display()),
@@ -125,7 +129,8 @@ fn the_kubeadm_pod_runs_with_only_the_program_replaced() {
 /// default.
 #[test]
 fn a_container_needs_no_custom_seccomp_profile() {
-    let (dir, member) = (temp_dir(), Member::new("only"));
+    let dir = temp_dir();
+    let member = Member::new("only");
     let flags = member.flags(dir.path(), &[member], &[]);
     let run = || Process::spawn_logged(forbid_io_uring(quorate(&["etcd"]).args(&flags)), &dir.join("log"));
     let node = run();
@@ -141,11 +146,13 @@ fn a_container_needs_no_custom_seccomp_profile() {
 #[test]
 fn systemd_is_notified_when_the_node_serves() {
     let dir = temp_dir();
-    let (link, notify_path) = (dir.join("etcd"), dir.join("notify"));
+    let link = dir.join("etcd");
+    let notify_path = dir.join("notify");
     std::os::unix::fs::symlink(program(), &link).unwrap();
     let socket = UnixDatagram::bind(&notify_path).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let (client_addr, peer_addr) = (free_port(), free_port());
+    let client_addr = free_port();
+    let peer_addr = free_port();
     let mut command = Command::new(link);
     command.env("ETCD_NAME", "host").env("ETCD_DATA_DIR", dir.join("default")).env("NOTIFY_SOCKET", notify_path);
     command.env("ETCD_LISTEN_CLIENT_URLS", format!("http://{client_addr}"));
@@ -263,7 +270,8 @@ fn peer_certificates_must_match_their_hosts() {
         let to_https = |flag: String| if is_peer_flag(&flag) { flag.replace("http:", "https:") } else { flag };
         start(&flags.into_iter().map(to_https).collect::<Vec<_>>())
     };
-    let (_first, impostor) = (run(a, &valid_cert), run(b, &wrong_cert));
+    let _first = run(a, &valid_cert);
+    let impostor = run(b, &wrong_cert);
     std::thread::sleep(Duration::from_secs(3));
     assert!(put(a.client_addr, None).is_none(), "a certificate for another host was accepted");
     drop(impostor);
@@ -289,7 +297,8 @@ fn auto_tls_creates_certificates_and_browser_origins_are_checked() {
         }
         start(&flags)
     };
-    let (first_node, _second) = (run(a), run(b));
+    let first_node = run(a);
+    let _second = run(b);
     let cert_path = tmp.join("a/fixtures/client/cert.pem");
     wait_for("a certificate", || cert_path.exists().then_some(()));
     let tls_config = wait_for("a complete certificate", || tls::client_config(&cert_path, None).ok());

@@ -43,7 +43,8 @@ fn acknowledged_writes_survive_kills_without_io_uring() {
 fn zookeeper_connection_survives_an_election() {
     let cluster = Cluster::start();
     let has_survived = (0..5).any(|index| {
-        let (leader, addr) = (cluster.leader(), cluster.node(cluster.follower()).address("zk"));
+        let leader = cluster.leader();
+        let addr = cluster.node(cluster.follower()).address("zk");
         let mut zk_client = wait_for("a session", || ZkClient::connect(addr));
         cluster.kill(&[leader]);
         let result = zk_client.create(&format!("/after-{index}"), "the kill");
@@ -87,7 +88,8 @@ fn kill_in_turn(mut cluster: Cluster, rounds: u64) {
 /// stale data, and no acknowledged write may be lost.
 #[test]
 fn a_frozen_leader_is_replaced_and_comes_back_as_a_follower() {
-    let (rounds, seed) = (env_or("QUORATE_ROUNDS", 6).div_ceil(3), env_or("QUORATE_SEED", 2));
+    let rounds = env_or("QUORATE_ROUNDS", 6).div_ceil(3);
+    let seed = env_or("QUORATE_SEED", 2);
     let mut rng = Rng::new(seed);
     let mut cluster = Cluster::start();
     let writers = WriterPool::start(&cluster.nodes(), 6, rng.next_u64());
@@ -198,7 +200,8 @@ fn a_replaced_disk_votes_again_once_the_log_records_it() {
     let seed = env_or("QUORATE_SEED", 5);
     let mut cluster = Cluster::start();
     let writers = WriterPool::start(&cluster.nodes(), 6, seed);
-    let (replaced_id, leader) = (cluster.follower(), cluster.leader());
+    let replaced_id = cluster.follower();
+    let leader = cluster.leader();
     let member_before = wait_for("the list of members", || cluster.node(leader).member(replaced_id));
     cluster.set_step(format!("replacing the disk of node {replaced_id}"));
     cluster.kill(&[replaced_id]);

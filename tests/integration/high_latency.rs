@@ -25,7 +25,8 @@ fn generate_load(config: Config, keys: u64, rate: u64, is_stopping: &AtomicBool,
             let config = config.clone();
             scope.spawn(move || {
                 let mut pipe = Pipe::connect(config).unwrap();
-                let (mut sent_count, mut writer_samples) = (0, LatencySamples::new());
+                let mut sent_count = 0;
+                let mut writer_samples = LatencySamples::new();
                 while !is_stopping.load(Ordering::Relaxed) {
                     let due_count = started_at.elapsed().as_millis() as u64 * rate / 1000 / WRITERS;
                     let mut request_ids = Vec::new();
@@ -75,7 +76,8 @@ fn p99_us(samples: &LatencySamples, window: std::ops::Range<Duration>) -> u64 {
 #[test]
 #[ignore = "manual: scripts/soak latency"]
 fn a_disk_is_replaced_under_load_with_high_network_latency() {
-    let (rate, megabytes) = (env_or("QUORATE_RATE", 30_000), env_or("QUORATE_MEGABYTES", 1024));
+    let rate = env_or("QUORATE_RATE", 30_000);
+    let megabytes = env_or("QUORATE_MEGABYTES", 1024);
     let delay = Duration::from_millis(env_or("QUORATE_ROUND_TRIP_MS", 10)) / 2;
     let root = temp_dir();
     let mut servers = Server::cluster(root.path(), 3);
@@ -92,7 +94,8 @@ fn a_disk_is_replaced_under_load_with_high_network_latency() {
     let victim = &mut servers[leader.id as usize % 3];
     let other_nodes = nodes.iter().filter(|node| node.id != victim.id);
     let client_config = Config::new(other_nodes.map(|node| node.address("native").to_string()));
-    let (is_stopping, samples) = (AtomicBool::new(false), Mutex::new(LatencySamples::new()));
+    let is_stopping = AtomicBool::new(false);
+    let samples = Mutex::new(LatencySamples::new());
     let (baseline_duration, replace_time) = std::thread::scope(|scope| {
         scope.spawn(|| generate_load(client_config, key_count, rate, &is_stopping, &samples));
         let baseline_duration = Duration::from_secs(env_or("QUORATE_SECONDS", 20));

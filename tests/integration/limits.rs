@@ -17,7 +17,8 @@ use crate::attacks::payloads::{SECRET, multi};
 use crate::startup::with_limit;
 
 fn consul_server(dir: &TempDir) -> Server {
-    let (mut server, token_file) = (Server::new(&dir.join("node")), dir.join("token"));
+    let mut server = Server::new(&dir.join("node"));
+    let token_file = dir.join("token");
     std::fs::write(&token_file, SECRET).unwrap();
     server
         .listen("consul")
@@ -112,7 +113,8 @@ fn anonymous_consul_writes_are_not_logged() {
 fn forwarded_requests_have_a_share_of_the_threads_and_the_memory() {
     // The first limit allows 64 threads. The second allows 256, but their requests would not fit into the memory.
     for (file_limit, body_bytes) in [(4096, 0), (16384, 500_000)] {
-        let (dir, datacenter) = (temp_dir(), TcpListener::bind("127.0.0.1:0").unwrap());
+        let dir = temp_dir();
+        let datacenter = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut server = consul_server(&dir);
         let file_limit = rustix::process::getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX).min(file_limit);
         server.launcher = Box::new(move || with_limit(quorate(&[]), Resource::Nofile, file_limit));

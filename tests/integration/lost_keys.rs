@@ -79,7 +79,8 @@ fn a_single_node_serves_all_other_keys() {
     save_state(&server);
     restart_with_damage(&mut server, &[10]);
     server.await_ready();
-    let (mut client, range_text) = (server.client(), r#"["\x00\x00\x00\n", "\x00\x00\x00\x0b")"#);
+    let mut client = server.client();
+    let range_text = r#"["\x00\x00\x00\n", "\x00\x00\x00\x0b")"#;
     assert_eq!(missing_keys(&server), [10]);
     assert_contains(&client.get(&key(10)).unwrap_err().to_string(), &[range_text]);
     assert_eq!(client.put(&key(10), b"new"), Err(Error::Rejected(Status::Lost)));
@@ -252,7 +253,8 @@ fn znodes_and_consul_keys_are_lost_and_dropped_like_other_keys() {
     let dir = temp_dir();
     let mut server = start_server(&dir);
     let connect = |server: &Server| wait_for("a session", || ZkClient::connect(server.address("zk")));
-    let (mut client, text) = (connect(&server), |n| String::from_utf8(value(n, VALUE_BYTES)).unwrap());
+    let mut client = connect(&server);
+    let text = |n| String::from_utf8(value(n, VALUE_BYTES)).unwrap();
     for (n, path) in (0..).zip(["/a", "/a/1", "/a/2", "/a/3", "/b", "/b/1", "/c"]) {
         assert_eq!(client.create(path, &text(n)), Some(0));
         call_consul(&server, &format!("PUT /v1/kv/{n}"), &value(10 + n, VALUE_BYTES));

@@ -41,13 +41,15 @@ fn write_archived_data(server: &Server) {
     for round in 0..2 {
         for key in 0..KEYS {
             let lease = if key == 5 { LEASE } else { 0 };
-            let (key, value) = (format!("key/{key:04}").into_bytes(), value(key, round));
+            let value = value(key, round);
+            let key = format!("key/{key:04}").into_bytes();
             client.put_with(Put { key, value, lease, ..Put::default() }).unwrap();
         }
         if round == 0 {
             client.compact(KEYS / 2).unwrap();
             // Take a snapshot halfway, so that the directory holds both a snapshot and a log after it.
-            let (snapshot, admin) = (server.data.with_extension("saved"), server.admin_address());
+            let snapshot = server.data.with_extension("saved");
+            let admin = server.admin_address();
             run_ok(&mut quorate(&["snapshot", "save", path_str(&snapshot), "--admin", &admin]));
             let session = Session { window: 4, ttl: Duration::from_secs(80_000) };
             let mut session_client = Client::connect(server.client_config().exactly_once(session)).unwrap();
@@ -115,7 +117,8 @@ fn directories_of_all_releases_open() {
 #[test]
 fn a_backup_and_a_restored_directory_of_0_3_1_are_usable() {
     let tmp = unpack("0.3.1-restored");
-    let (old_dir, new_dir) = (tmp.join("data"), tmp.join("new"));
+    let old_dir = tmp.join("data");
+    let new_dir = tmp.join("new");
     let mut files = std::fs::read_dir(&old_dir).unwrap().map(|entry| entry.unwrap());
     let backup = files.find(|file| file.file_name().to_string_lossy().starts_with("snapshot-")).unwrap().path();
     run_ok(&mut quorate(&["snapshot", "restore", path_str(&backup), "--disk", "200M", "--data", path_str(&new_dir)]));
@@ -138,7 +141,8 @@ fn a_log_with_an_overlong_name_is_replayed() {
 /// level that is already higher.
 #[test]
 fn a_held_feature_level_neither_rises_nor_falls() {
-    let (tmp, hold_flags) = (unpack("0.3.0"), [("hold-feature-level", "3")]);
+    let tmp = unpack("0.3.0");
+    let hold_flags = [("hold-feature-level", "3")];
     for (flags, level) in [(&hold_flags[..], 3), (&[], FEATURE_LEVEL), (&hold_flags, FEATURE_LEVEL)] {
         let mut server = start(&tmp.join("data"), flags);
         // Write before checking the level. A leader proposes a higher level as early as it can, so a wrong proposal would be

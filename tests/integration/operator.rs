@@ -95,7 +95,8 @@ fn an_operator_runs_a_cluster_by_commands() {
     cluster.set_step("saving a snapshot");
     let mut client = leader.client();
     for n in 0..500 {
-        let (key, value) = (format!("key-{n}"), format!("value-{n}"));
+        let key = format!("key-{n}");
+        let value = format!("value-{n}");
         wait_for("a write", || client.put(key.as_bytes(), value.as_bytes()).ok());
     }
     let snapshot = cluster.dir.join("saved");
@@ -210,7 +211,8 @@ struct Family {
 fn parse_metrics(page: &str) -> BTreeMap<String, Family> {
     let mut families = BTreeMap::<String, Family>::new();
     let mut seen_series = BTreeSet::new();
-    let (mut family_name, mut help_name) = (String::new(), String::new());
+    let mut family_name = String::new();
+    let mut help_name = String::new();
     let is_name = |name: &str| {
         let is_name_start = |c: char| c.is_ascii_alphabetic() || c == '_';
         name.starts_with(is_name_start) && name.chars().all(|c| is_name_start(c) || c.is_ascii_digit())

@@ -46,7 +46,8 @@ const PARTITION_KINDS: [PartitionKind; 6] = [
 #[test]
 #[ignore = "needs root and iproute2"]
 fn no_partition_loses_a_write_or_serves_stale_data() {
-    let (rounds, seed) = (env_or("QUORATE_ROUNDS", PARTITION_KINDS.len() as u64), env_or("QUORATE_SEED", 5));
+    let rounds = env_or("QUORATE_ROUNDS", PARTITION_KINDS.len() as u64);
+    let seed = env_or("QUORATE_SEED", 5);
     let mut rng = Rng::new(seed);
     let mut lan = Lan::start();
     let writers = WriterPool::start(&lan.nodes(), 6, rng.next_u64());
@@ -176,7 +177,8 @@ const LINKS: [(u64, u64); 6] = [(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)];
 #[test]
 #[ignore = "manual: scripts/soak partitions"]
 fn partitions_of_every_shape_and_length_heal() {
-    let (rounds, seed) = (env_or("QUORATE_ROUNDS", 200), env_or("QUORATE_SEED", 1));
+    let rounds = env_or("QUORATE_ROUNDS", 200);
+    let seed = env_or("QUORATE_SEED", 1);
     let cluster_count = env_or("QUORATE_CLUSTERS", 12);
     let mut rng = Rng::new(seed);
     let mut untried_shapes = Vec::new();
@@ -192,11 +194,14 @@ fn partitions_of_every_shape_and_length_heal() {
     let mut remaining_partitions: Vec<Partition> = (0..rounds).map(|_| random_partition()).collect();
     // Partitions are popped from the end, so the longest run first, and all clusters finish at about the same time.
     remaining_partitions.sort_by_key(|partition| partition.duration);
-    let (remaining_partitions, heal_times) = (Mutex::new(remaining_partitions), Mutex::new(Vec::new()));
+    let remaining_partitions = Mutex::new(remaining_partitions);
+    let heal_times = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..cluster_count.min(rounds) {
             let mut lan = Lan::start();
-            let (remaining_partitions, heal_times, seed) = (&remaining_partitions, &heal_times, rng.next_u64());
+            let remaining_partitions = &remaining_partitions;
+            let heal_times = &heal_times;
+            let seed = rng.next_u64();
             scope.spawn(move || {
                 let writers = WriterPool::paced(&lan.nodes(), 2, seed, Duration::from_millis(50));
                 loop {

@@ -31,7 +31,8 @@ fn dir_key(data: &Path) -> DirKey {
 /// Sends a query to a node's peer port. The caller authenticates with the peer secret `secret`, and signs with `key` if given.
 fn query(node: &Node, secret: &[u8], key: Option<&DirKey>, query: &PeerQuery) -> Option<Vec<u8>> {
     let secrets = Secrets::new(secret, false).unwrap();
-    let (address, node) = (node.address("peer"), NodeId(node.id as u8));
+    let address = node.address("peer");
+    let node = NodeId(node.id as u8);
     let target = QueryTarget { address, host: "127.0.0.1", tls: None, secrets: Some(&secrets), node, key };
     query_peer(&target, query, TIMEOUT).ok()
 }
@@ -42,7 +43,8 @@ fn a_removed_member_cannot_remove_others() {
     await_keys(&cluster, 3);
     cluster.transfer_to(1);
     wait_until("node 1 leads", || cluster.leader() == 1);
-    let (leader, secret) = (cluster.node(1), std::fs::read(cluster.dir.join("peer.secret")).unwrap());
+    let leader = cluster.node(1);
+    let secret = std::fs::read(cluster.dir.join("peer.secret")).unwrap();
     let query_as = |data: &Path, page: &str| -> Value {
         let response = query(&leader, &secret, Some(&dir_key(data)), &PeerQuery::Page(page.into()));
         serde_json::from_slice(&response.expect("the node responds")).unwrap()
@@ -85,11 +87,13 @@ fn the_secret_is_replaced_and_no_client_notices() {
     };
     assert_eq!((query_with(&old_secret), query_with(&new_secret)), (Some(3), None));
 
-    let (is_stopping, write_count) = (AtomicBool::new(false), AtomicU64::new(0));
+    let is_stopping = AtomicBool::new(false);
+    let write_count = AtomicU64::new(0);
     let zk_addresses: Vec<_> = (1..=3).map(|id| cluster.node(id).address("zk")).collect();
     std::thread::scope(|scope| {
         for (id, address) in zk_addresses.iter().enumerate() {
-            let (is_stopping, write_count) = (&is_stopping, &write_count);
+            let is_stopping = &is_stopping;
+            let write_count = &write_count;
             scope.spawn(move || {
                 let mut zk_client = ZkClient::connect(*address).expect("it serves");
                 for index in (0..).take_while(|_| !is_stopping.load(Ordering::Relaxed)) {

@@ -78,7 +78,8 @@ fn four_letter_words_list_the_watches_of_all_edges() {
 
 #[test]
 fn pinned_threads_stay_within_the_affinity_mask() {
-    let (allowed_cpus, mut mask) = (sched_getaffinity(None).unwrap(), CpuSet::new());
+    let allowed_cpus = sched_getaffinity(None).unwrap();
+    let mut mask = CpuSet::new();
     let last_cpu = (0..CpuSet::MAX_CPU).rfind(|&cpu| allowed_cpus.is_set(cpu)).unwrap();
     mask.set(last_cpu);
     let tmp = temp_dir();

@@ -57,7 +57,8 @@ fn zookeeper_watchers_that_never_read_cost_little() {
 
 fn check_stalled_watchers<W>(connect_watcher: fn(&Node) -> W, generate_load: fn(&Node, &Schedule)) {
     let cluster = Cluster::start_with(quorate(&[]), &["--memory", "512M"]);
-    let (nodes, leader) = (cluster.nodes(), cluster.node(cluster.leader()));
+    let nodes = cluster.nodes();
+    let leader = cluster.node(cluster.leader());
     let read_epochs = || nodes.iter().map(|node| node.status()["epoch"].as_u64()).collect::<Vec<_>>();
     let epochs_before = read_epochs();
     let resident_kib_before: Vec<u64> = nodes.iter().map(|node| node.memory_kib("VmRSS")).collect();

@@ -127,7 +127,8 @@ fn idle_connections_leave_descriptors_for_the_log() {
     let mut server = Server::cluster(tmp.path(), 1).remove(0);
     server.launcher = Box::new(|| with_limit(quorate(&[]), Resource::Nofile, 1024));
     server.listen("etcd").set("disk", "200M").start();
-    let (mut client, mut streams) = (server.client(), Vec::new());
+    let mut client = server.client();
+    let mut streams = Vec::new();
     for (listener, count) in [("etcd", 520), ("admin", 128), ("peer", 450)] {
         for _ in 0..count {
             streams.push(TcpStream::connect(server.address(listener)).unwrap());
@@ -141,7 +142,8 @@ fn idle_connections_leave_descriptors_for_the_log() {
 
 #[test]
 fn other_sockets_leave_descriptors_for_new_clients() {
-    let (tmp, silent_datacenter) = (temp_dir(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let tmp = temp_dir();
+    let silent_datacenter = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut server = Server::cluster(tmp.path(), 1).remove(0);
     server.launcher = Box::new(|| with_limit(quorate(&[]), Resource::Nofile, 1024));
     let datacenters = format!("dc2={}", silent_datacenter.local_addr().unwrap());
@@ -157,7 +159,8 @@ fn other_sockets_leave_descriptors_for_new_clients() {
             std::thread::sleep(Duration::from_millis(1));
         }
     }
-    let (mut stream, mut status) = (TcpStream::connect(server.address("consul")).unwrap(), [0; 12]);
+    let mut stream = TcpStream::connect(server.address("consul")).unwrap();
+    let mut status = [0; 12];
     stream.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
     std::io::Read::read_exact(&mut stream, &mut status).unwrap();
     assert_eq!(&status, b"HTTP/1.1 200");
@@ -167,7 +170,8 @@ fn other_sockets_leave_descriptors_for_new_clients() {
 #[test]
 #[ignore = "needs root"]
 fn forwarded_requests_leave_threads_for_the_log() {
-    let (tmp, silent_datacenter) = (temp_dir(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let tmp = temp_dir();
+    let silent_datacenter = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut server = Server::new(&tmp.join("data"));
     server.launcher = Box::new(|| with_limit(quorate(&[]), Resource::Nproc, 80));
     let datacenters = format!("dc2={}", silent_datacenter.local_addr().unwrap());

@@ -91,7 +91,8 @@ fn stopped_members_repair_each_other() {
 #[ignore = "slow: writes a state of 125 MiB"]
 fn long_reads_and_transfers_repair_the_leaves_that_they_need() {
     let cluster = Cluster::start_with(quorate(&[]), &["--disk", "3G", "--memory", "128M", "--cores", "1"]);
-    let (leader, absent_id) = (cluster.node(cluster.leader()), cluster.follower());
+    let leader = cluster.node(cluster.leader());
+    let absent_id = cluster.follower();
     let follower = cluster.node(6 - leader.id - absent_id);
     cluster.kill(&[absent_id]);
     write_values(&mut leader.client(), 2000, 64 << 10);
@@ -157,7 +158,8 @@ fn deletions_keep_the_memory_budget_and_free_the_disk() {
 #[ignore = "slow: writes a state of 250 MiB"]
 fn a_follower_that_cannot_write_checkpoints_keeps_the_memory_budget() {
     let cluster = Cluster::start_with(quorate(&[]), &["--memory", "128M"]);
-    let (leader, follower) = (cluster.node(cluster.leader()), cluster.node(cluster.follower()));
+    let leader = cluster.node(cluster.leader());
+    let follower = cluster.node(cluster.follower());
     // Unlike a full disk, this obstacle lets the log grow.
     let obstacle = follower.data.join("pages-00000");
     fs::create_dir(&obstacle).unwrap();

@@ -31,7 +31,8 @@ fn write_batches(client: &mut Client, key_count: u32, bytes: usize) {
 fn damage_random_values(node: &Node, rng: &mut Rng) -> Vec<u32> {
     let files = page_files(&node.data);
     let try_damage = |_| {
-        let (file, mut bytes) = (&files[rng.below(files.len() as u64) as usize], [0; 32]);
+        let file = &files[rng.below(files.len() as u64) as usize];
+        let mut bytes = [0; 32];
         let offset = rng.below(file.metadata().unwrap().len().max(1));
         file.read_exact_at(&mut bytes, offset).ok()?;
         let key: u32 = str::from_utf8(&bytes).ok()?.split_once("<value ")?.1.get(..8)?.parse().ok()?;
@@ -49,8 +50,11 @@ fn damage_random_values(node: &Node, rng: &mut Rng) -> Vec<u32> {
 #[test]
 #[ignore = "manual: needs an optimised server"]
 fn members_recover_from_rounds_of_random_damage() {
-    let (state_mb, rounds, mut rng) = (env_or("STATE_MB", 1), env_or("ROUNDS", 100), Rng::new(env_or("SEED", 1)));
-    let (cluster, key_count) = (Cluster::start_with(quorate(&[]), &["--memory", "256M"]), state_mb as u32 * 250);
+    let state_mb = env_or("STATE_MB", 1);
+    let rounds = env_or("ROUNDS", 100);
+    let mut rng = Rng::new(env_or("SEED", 1));
+    let cluster = Cluster::start_with(quorate(&[]), &["--memory", "256M"]);
+    let key_count = state_mb as u32 * 250;
     write_batches(&mut cluster.node(1).client(), key_count, LEAF_VALUE_BYTES);
     cluster.nodes().iter().for_each(recycle_log);
     let check = |node: &Node, keys: &[u32]| {
@@ -60,9 +64,13 @@ fn members_recover_from_rounds_of_random_damage() {
             assert!(record.unwrap().value == value(*key, LEAF_VALUE_BYTES), "key {key}");
         }
     };
-    let (mut damaged_count, mut repaired_count, mut repair_bytes, mut received_bytes) = (0, 0, 0, 0);
+    let mut damaged_count = 0;
+    let mut repaired_count = 0;
+    let mut repair_bytes = 0;
+    let mut received_bytes = 0;
     for round in 0..rounds {
-        let (is_stopped, nodes) = (round % 2 == 0, cluster.nodes());
+        let is_stopped = round % 2 == 0;
+        let nodes = cluster.nodes();
         if is_stopped {
             cluster.kill(&[1, 2, 3]);
         }
@@ -114,7 +122,8 @@ fn deleting_a_million_evicted_values_keeps_the_budget() {
     client.compact(revision).unwrap();
     let start = Instant::now();
     poll_until(Duration::from_secs(60), || (directory_mb(&server) <= 300).then_some(()));
-    let (peak_mib, size_mb) = (server.memory_kib("VmHWM") >> 10, directory_mb(&server));
+    let peak_mib = server.memory_kib("VmHWM") >> 10;
+    let size_mb = directory_mb(&server);
     println!(
         "{}",
         json!({ "budget_mib": 256, "peak_mib": peak_mib, "next_put_ms": put_ms, "directory_mb": size_mb, "after_s": start.elapsed().as_secs() })
@@ -134,7 +143,8 @@ fn a_node_at_its_budget_hashes_a_gigabyte() {
         assert_eq!(testkit::http::request_on(stream, "POST /v3/maintenance/hashkv", "", b"{}").unwrap().status, 200);
     };
     std::thread::scope(|scope| {
-        let (hashes, mut client) = (scope.spawn(|| (0..4).for_each(|_| hash())), server.client());
+        let hashes = scope.spawn(|| (0..4).for_each(|_| hash()));
+        let mut client = server.client();
         while !hashes.is_finished() {
             client.put(b"other", &[0; 1024]).unwrap();
             std::thread::sleep(Duration::from_millis(1));
@@ -163,8 +173,11 @@ fn watches_keep_the_budget() {
 fn the_state_takes_two_fifths_of_the_disk() {
     const LIMIT_MB: u64 = 1_000;
     let cluster = Cluster::start_with(quorate(&[]), &["--disk", &(3 * LIMIT_MB * 1_000_000).to_string()]);
-    let (mut client, nodes, mut rng) = (cluster.node(cluster.leader()).client(), cluster.nodes(), Rng::new(1));
-    let (mut peak_mb, mut key_count) = (0, 0);
+    let mut client = cluster.node(cluster.leader()).client();
+    let nodes = cluster.nodes();
+    let mut rng = Rng::new(1);
+    let mut peak_mb = 0;
+    let mut key_count = 0;
     let mut measure = || peak_mb = nodes.iter().map(directory_mb).fold(peak_mb, u64::max);
     let put = |key: u32| put_op(key.to_be_bytes(), value(key, 1024));
     while client.put(b"probe", b"").is_ok() {
@@ -213,7 +226,9 @@ fn long_reads_end_at_the_disk_limit() {
     let dir = temp_dir();
     let mut server = Server::new(&dir.join("node"));
     server.set("disk", "400000000").listen("etcd").start();
-    let (node, mut client, mut readers) = (server.node(), server.client(), Vec::new());
+    let node = server.node();
+    let mut client = server.client();
+    let mut readers = Vec::new();
     for _ in 0..8 {
         for key in 0..400u32 {
             let revision = wait_for_ok("writes resume", || client.put(&key.to_be_bytes(), &[1; 200_000]));
@@ -235,11 +250,14 @@ fn long_reads_end_at_the_disk_limit() {
 fn nearly_full_disks_survive_random_overwrites() {
     const KEY_COUNT: u32 = 1_100_000;
     let cluster = Cluster::start_with(quorate(&[]), &["--disk", "3000000000"]);
-    let (mut client, nodes, mut rng) = (cluster.node(cluster.leader()).client(), cluster.nodes(), Rng::new(1));
+    let mut client = cluster.node(cluster.leader()).client();
+    let nodes = cluster.nodes();
+    let mut rng = Rng::new(1);
     write_batches(&mut client, KEY_COUNT, 290);
     let mut peak_mb = 0;
     for batch_count in [2_000, 3_000] {
-        let (follower, leader) = (cluster.follower(), cluster.node(cluster.leader()));
+        let follower = cluster.follower();
+        let leader = cluster.node(cluster.leader());
         let mut client = leader.client();
         cluster.kill(&[follower]);
         for batch in 0..batch_count + 2_000 {
@@ -267,7 +285,8 @@ fn a_spilled_deletion_keeps_both_limits() {
     let dir = temp_dir();
     let mut server = Server::new(&dir.join("node"));
     server.set("disk", "1000000000").set("memory", "128M").set("kv-auto-compact", false).start();
-    let (node, mut client) = (server.node(), server.client());
+    let node = server.node();
+    let mut client = server.client();
     // A range would get a tombstone instead.
     let (lease, _) = client.grant(Grant { ttl_s: 600, ..Grant::default() }).unwrap();
     let put = |key: u32| {
@@ -284,7 +303,8 @@ fn a_spilled_deletion_keeps_both_limits() {
             .filter_map(|fd| fd.ok()?.path().metadata().ok());
         files.filter(|file| file.nlink() == 0).map(|file| file.blocks() * 512).sum::<u64>() / 1_000_000
     };
-    let (mut peak_mb, mut peak_spill_mb) = (0, 0);
+    let mut peak_mb = 0;
+    let mut peak_spill_mb = 0;
     std::thread::scope(|scope| {
         let worker = scope.spawn(|| {
             client.revoke(lease).unwrap();
@@ -297,7 +317,8 @@ fn a_spilled_deletion_keeps_both_limits() {
             wait_for_ok("writes resume", || client.put(b"other", b""));
         });
         while !worker.is_finished() {
-            (peak_mb, peak_spill_mb) = (peak_mb.max(directory_mb(&node) + spill_mb()), peak_spill_mb.max(spill_mb()));
+            peak_mb = peak_mb.max(directory_mb(&node) + spill_mb());
+            peak_spill_mb = peak_spill_mb.max(spill_mb());
             std::thread::sleep(Duration::from_millis(10));
         }
     });

@@ -25,7 +25,8 @@ fn attach(client: &mut Client, key: &[u8]) -> bool {
 fn renewals_at_a_follower_bypass_the_log() {
     let cluster = Cluster::start();
     let follower = cluster.node(cluster.follower());
-    let (mut client, mut etcd) = (follower.client(), EtcdClient::connect(follower.address("etcd"), None).unwrap());
+    let mut client = follower.client();
+    let mut etcd = EtcdClient::connect(follower.address("etcd"), None).unwrap();
     grant(&mut client, 3);
     assert!(attach(&mut client, b"key"));
     let last_index = || follower.status()["last"].as_u64().unwrap();
@@ -74,7 +75,8 @@ fn local_reads_continue_during_a_recursive_removal() {
         (0..200).for_each(|_| assert_eq!(writer.receive().unwrap().0, 0));
     }
     writer.send(REMOVE_RECURSIVE, &zk::record("/t", &i32::MAX.to_be_bytes()));
-    let (started_at, mut last_found_after) = (Instant::now(), Duration::ZERO);
+    let started_at = Instant::now();
+    let mut last_found_after = Duration::ZERO;
     // The removal begins with this znode.
     while reader.get("/t/99-99", false).unwrap().is_ok() {
         last_found_after = started_at.elapsed();

@@ -88,7 +88,8 @@ fn each_edit_of_a_planted_bug_matches_once() {
 
     let root = Path::new(ROOT);
     let paths = std::fs::read_dir(root.join("tests/planted")).unwrap().map(|entry| entry.unwrap().path());
-    let (mut names, mut violations) = (BTreeSet::new(), Vec::new());
+    let mut names = BTreeSet::new();
+    let mut violations = Vec::new();
     for bug_file in paths.filter(|path| path.extension().is_some_and(|ext| ext == "toml")) {
         let bugs: BTreeMap<String, Bug> = toml::from_str(&std::fs::read_to_string(&bug_file).unwrap()).unwrap();
         for (name, bug) in bugs {

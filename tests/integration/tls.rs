@@ -25,7 +25,8 @@ use testkit::{
 
 /// Configures a single node with a certificate from `authority`. Returns the node and its certificate.
 fn new_server(dir: &Path, authority: &Authority) -> (Server, Credentials) {
-    let (mut server, credentials) = (Server::new(&dir.join("data")), authority.issue_node("server", 1));
+    let mut server = Server::new(&dir.join("data"));
+    let credentials = authority.issue_node("server", 1);
     server.set_tls(&credentials, &authority.ca);
     (server, credentials)
 }
@@ -85,7 +86,8 @@ fn check_x509_acls(mut ann: ZkClient, mut bob: ZkClient) {
 
 fn check_doors_with_tls(runtime: &str) {
     let dir = &temp_dir();
-    let (trusted_ca, untrusted_ca) = (Authority::new(dir, "ours"), Authority::new(dir, "theirs"));
+    let trusted_ca = Authority::new(dir, "ours");
+    let untrusted_ca = Authority::new(dir, "theirs");
     let ann_cert = trusted_ca.issue("ann", "/O=acme/CN=ann", &["ann.example"], 10);
     let expired_cert = trusted_ca.issue("late", "/CN=late", &["late.example"], -1);
     let foreign_cert = untrusted_ca.issue("stranger", "/CN=stranger", &["127.0.0.1"], 10);
@@ -140,8 +142,10 @@ fn check_doors_with_tls(runtime: &str) {
     }
 
     // The ZooKeeper door identifies clients by their certificates.
-    let (address, ann_config) = (node.address("zk-tls"), trusted_ca.client_config(Some(&ann_cert)));
-    let (mut socket, mut response) = (testkit::connect(address, Some(&ann_config), TIMEOUT).unwrap(), String::new());
+    let address = node.address("zk-tls");
+    let ann_config = trusted_ca.client_config(Some(&ann_cert));
+    let mut socket = testkit::connect(address, Some(&ann_config), TIMEOUT).unwrap();
+    let mut response = String::new();
     socket.write_all(b"srvr").and_then(|()| socket.read_to_string(&mut response)).unwrap();
     assert_contains(&response, &["Mode: standalone"]);
     let mut ann_session = ZkClient::connect_with(address, Some(&ann_config)).unwrap();
@@ -195,7 +199,8 @@ fn an_openssl_client_is_served() {
 #[test]
 fn unusable_certificates_are_rejected_at_startup() {
     let dir = &temp_dir();
-    let (trusted_ca, untrusted_ca) = (Authority::new(dir, "ours"), Authority::new(dir, "theirs"));
+    let trusted_ca = Authority::new(dir, "ours");
+    let untrusted_ca = Authority::new(dir, "theirs");
     let valid_cert = trusted_ca.issue("good", "/CN=good", &["127.0.0.1"], 10);
     let other_cert = trusted_ca.issue("other", "/CN=other", &["127.0.0.1"], 10);
     let expired_cert = trusted_ca.issue("late", "/CN=late", &["127.0.0.1"], -1);
@@ -249,7 +254,8 @@ fn peers_authenticate_each_other() {
     let encode_hello = |from: u8| {
         let mut bytes = Vec::new();
         let cluster = ClusterId(u128::from_str_radix(testkit::CLUSTER_ID, 16).unwrap());
-        let (from, to) = (MemberId { id: NodeId(from), incarnation: Incarnation(7) }, NodeId(1));
+        let from = MemberId { id: NodeId(from), incarnation: Incarnation(7) };
+        let to = NodeId(1);
         let peer_state = PeerState { boot: BootCount(1 << 47), promised: Epoch(0), last_index: Index(0), max_level: 1 };
         Hello { cluster, from, to, peer_state, connection_seq: 1, address: None, nonce: None, signature: None }
             .encode(&mut bytes);

@@ -40,7 +40,8 @@ fn rolling_restart(cluster: &mut Cluster, writers: &WriterPool, build: &str, ids
 /// Writes a script that runs this release with `--hold-feature-level`. The option cannot go into the configuration file, because
 /// the previous release's `quorate dev` would reject it.
 fn held_level_script(cluster: &Cluster) -> PathBuf {
-    let (script, new_binary) = (cluster.dir.join("held"), binary_path("QUORATE_NEW"));
+    let script = cluster.dir.join("held");
+    let new_binary = binary_path("QUORATE_NEW");
     let level = feature_levels(cluster)[2].expect("node 3 runs");
     let text = format!("#!/bin/sh\nexec {new_binary:?} \"$@\" --hold-feature-level {level}\n");
     std::fs::write(&script, text).unwrap();

@@ -38,7 +38,8 @@ impl Credentials {
 impl Authority {
     /// Creates an authority with its files in the new directory `name` below `dir`.
     pub fn new(dir: &Path, name: &str) -> Authority {
-        let (ca, key) = (dir.join(name).join("ca.pem"), new_key());
+        let ca = dir.join(name).join("ca.pem");
+        let key = new_key();
         let mut params = params(&format!("/CN={name}"), &[], 30);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         fs::create_dir_all(dir.join(name)).unwrap();
@@ -55,7 +56,8 @@ impl Authority {
     /// Issues a certificate for a subject such as `/O=acme/CN=ann`, valid for the host names or IP addresses in `names`, and
     /// writes it to `{file}.pem`. The certificate expires after `days` days. If `days` is -1, it expired yesterday.
     pub fn issue(&self, file: &str, subject: &str, names: &[&str], days: i32) -> Credentials {
-        let (cert, key) = (self.ca.with_file_name(format!("{file}.pem")), new_key());
+        let cert = self.ca.with_file_name(format!("{file}.pem"));
+        let key = new_key();
         let mut params = params(subject, names, days);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.serial_number = Some(serial_number(&cert));

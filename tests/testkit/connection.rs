@@ -126,7 +126,8 @@ pub fn consul_request(call: &str, token: &str, body: &str) -> Vec<u8> {
 
 fn call_consul(socket: &mut Socket, call: &str, token: &str, body: &str) -> Result<Vec<u8>> {
     socket.write_all(&consul_request(call, token, body))?;
-    let (mut input, mut buffer) = (Vec::new(), [0; 4096]);
+    let mut input = Vec::new();
+    let mut buffer = [0; 4096];
     loop {
         let count = socket.read(&mut buffer)?;
         ensure!(count > 0, DISCONNECTED);

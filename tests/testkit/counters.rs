@@ -144,7 +144,9 @@ impl Client {
     }
 
     fn run(mut self) -> Report {
-        let (mut counter, mut value, key) = (Counter::default(), 0, self.key.clone());
+        let mut counter = Counter::default();
+        let mut value = 0;
+        let key = self.key.clone();
         while !self.shared.is_stopping.load(Ordering::Relaxed) {
             value += 1;
             if self.request(value, |connection| connection.put(&key, &value.to_string())).is_some() {
@@ -154,7 +156,8 @@ impl Client {
             }
             if let Some(read_value) = self.request(value + 1, |connection| connection.get(&key)) {
                 if !counter.accepts(&read_value) {
-                    let (protocol, read_value) = (self.target.protocol, read_value.escape_ascii());
+                    let protocol = self.target.protocol;
+                    let read_value = read_value.escape_ascii();
                     let error =
                         format!("{protocol:?}: a read of {key} returned \"{read_value}\", expected {counter:?}");
                     self.shared.violation.get_or_init(|| error);

@@ -37,13 +37,16 @@ pub struct EtcdClient {
 
 impl EtcdClient {
     pub fn connect(address: SocketAddr, tls: Option<&TlsConfig>) -> Result<EtcdClient> {
-        let (mut socket, mut grpc) = (crate::connect(address, tls, TIMEOUT)?, GrpcClient::default());
+        let mut socket = crate::connect(address, tls, TIMEOUT)?;
+        let mut grpc = GrpcClient::default();
         socket.write_all(&grpc.connect())?;
         Ok(EtcdClient { socket, grpc })
     }
 
     pub fn call(&mut self, path: &str, message: &[u8]) -> Result<Vec<u8>> {
-        let (mut out, mut response, mut buffer) = (Vec::new(), Vec::new(), [0; 4096]);
+        let mut out = Vec::new();
+        let mut response = Vec::new();
+        let mut buffer = [0; 4096];
         self.grpc.call(&mut out, path, message);
         self.socket.write_all(&std::mem::take(&mut out))?;
         loop {

@@ -30,14 +30,17 @@ pub struct Lan {
 
 impl Lan {
     pub fn start() -> Lan {
-        let (pid, index) = (std::process::id(), CLUSTER_COUNT.fetch_add(1, Ordering::SeqCst));
+        let pid = std::process::id();
+        let index = CLUSTER_COUNT.fetch_add(1, Ordering::SeqCst);
         let subnet_index = pid + index * 251;
         let subnet = format!("10.{}.{}", 150 + subnet_index / 250 % 64, subnet_index % 250);
-        let (dir, tag) = (temp_dir(), format!("q{pid:x}_{index:x}"));
+        let dir = temp_dir();
+        let tag = format!("q{pid:x}_{index:x}");
         std::fs::write(dir.join("secret"), "the secret of these three members").unwrap();
         let mut servers = Server::cluster(dir.path(), NODES);
         for server in &mut servers {
-            let (id, namespace) = (server.id, format!("{tag}n{}", server.id));
+            let id = server.id;
+            let namespace = format!("{tag}n{}", server.id);
             for (listener, port) in [("peer", 7400), ("native", 7411), ("admin", 7470)] {
                 server.listen_at(listener, format!("{subnet}.{id}:{port}").parse().unwrap());
             }

@@ -10,7 +10,8 @@ impl SlowDisk {
     /// kernel support are missing.
     pub fn throttle(dir: &Path, pid: i32, writes_per_second: u32) -> Option<SlowDisk> {
         let device = std::fs::metadata(dir).ok()?.dev();
-        let (major, minor) = (libc::major(device), libc::minor(device));
+        let major = libc::major(device);
+        let minor = libc::minor(device);
         // The limit applies to a whole disk, so for a partition, find the disk that contains it.
         let disk = PathBuf::from(format!("/sys/dev/block/{major}:{minor}")).canonicalize().ok()?;
         let disk = if disk.join("partition").exists() { disk.parent()?.to_owned() } else { disk };

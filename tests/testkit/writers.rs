@@ -62,7 +62,9 @@ impl WriterPool {
         let servers: Vec<String> = nodes.iter().map(|node| node.address("native").to_string()).collect();
         let mut seed_rng = Rng::new(seed);
         let spawn = |id: usize| {
-            let (shared, rng, mut servers) = (shared.clone(), seed_rng.fork(), servers.clone());
+            let shared = shared.clone();
+            let rng = seed_rng.fork();
+            let mut servers = servers.clone();
             let server_count = servers.len();
             servers.rotate_left(id % server_count);
             std::thread::spawn(move || Writer { id, shared, rng, servers, next_key: 0, pause }.run())
@@ -78,7 +80,8 @@ impl WriterPool {
     /// Waits until a write that was sent after this call is acknowledged, and returns how long that took. Each writer may already
     /// have one write in flight, so this waits for more acknowledgements than there are writers.
     pub fn time_to_ack(&self) -> Duration {
-        let (acks_before, started_at) = (self.acks(), Instant::now());
+        let acks_before = self.acks();
+        let started_at = Instant::now();
         wait_until("a write is acknowledged", || {
             self.check();
             self.acks() > acks_before + self.shared.histories.len() as u64
@@ -105,7 +108,8 @@ impl WriterPool {
         self.shared.is_stopping.store(true, Ordering::SeqCst);
         self.threads.drain(..).for_each(|thread| thread.join().expect("a writer has panicked"));
         self.check();
-        let (acks, reads) = (self.acks(), self.shared.read_count.load(Ordering::SeqCst));
+        let acks = self.acks();
+        let reads = self.shared.read_count.load(Ordering::SeqCst);
         assert!(acks > 0 && reads > 0, "nothing was tested: {acks} writes acknowledged, {reads} reads checked");
         self.shared.histories.iter().map(|history| std::mem::take(&mut *history.lock().unwrap())).collect()
     }
@@ -133,7 +137,8 @@ struct Writer {
 impl Writer {
     fn run(mut self) {
         let started_at = Instant::now();
-        let (mut plain_client, mut session_client) = (None, None);
+        let mut plain_client = None;
+        let mut session_client = None;
         while !self.shared.is_stopping.load(Ordering::SeqCst) {
             if self.shared.is_paused.load(Ordering::SeqCst) {
                 std::thread::sleep(Duration::from_millis(10));

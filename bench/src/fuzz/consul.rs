@@ -44,7 +44,8 @@ const UNUSUAL_VALUES: [&str; 12] = [
 /// Appends a randomly mutated captured request to `out`. The head usually stays intact, and the body usually remains JSON.
 fn put_request(rng: &mut Rng, out: &mut Vec<u8>) {
     let (head, body) = rng.pick(&PARSED_REQUESTS);
-    let (mut head, mut body) = (head.clone().into_bytes(), body.as_bytes().to_vec());
+    let mut head = head.clone().into_bytes();
+    let mut body = body.as_bytes().to_vec();
     for _ in 0..rng.below(3) {
         let colons: Vec<usize> = (0..body.len()).filter(|offset| body[*offset] == b':').collect();
         if !colons.is_empty() {
@@ -77,10 +78,14 @@ fn put_request(rng: &mut Rng, out: &mut Vec<u8>) {
 /// Parses the requests in `stream`, which reaches the parser in chunks of at most `chunk_len` bytes.
 fn parse_requests(stream: &[u8], chunk_len: usize) -> Vec<String> {
     const BODY_MAX: usize = 2000;
-    let (mut reader, mut requests, mut out) = (RequestReader::default(), Vec::new(), Vec::new());
-    let (mut start, mut end) = (0, chunk_len.min(stream.len()));
+    let mut reader = RequestReader::default();
+    let mut requests = Vec::new();
+    let mut out = Vec::new();
+    let mut start = 0;
+    let mut end = chunk_len.min(stream.len());
     loop {
-        let (mut input, mut headers) = (&stream[start..end], EMPTY_HEADERS);
+        let mut input = &stream[start..end];
+        let mut headers = EMPTY_HEADERS;
         match reader.take(&mut input, &mut headers, BODY_MAX, &mut out) {
             ParseResult::Complete(request) => {
                 assert!(request.body.len() <= BODY_MAX);
@@ -199,8 +204,8 @@ pub fn fuzz_snapshot(rng: &mut Rng) -> bool {
     } else {
         corrupt(rng, &mut archive);
     }
-    let (mut reader, mut catalog_importer) =
-        (ArchiveReader::new(Importer::new("dc1", vec!["node-1".into()], false, true)), CatalogImporter::default());
+    let mut reader = ArchiveReader::new(Importer::new("dc1", vec!["node-1".into()], false, true));
+    let mut catalog_importer = CatalogImporter::default();
     for chunk in archive.chunks(rng.between(1, 8000) as usize) {
         let result = reader.feed(chunk);
         reader.importer.take_chunk(1).into_iter().for_each(|ops| catalog_importer.add_slice(&ops));

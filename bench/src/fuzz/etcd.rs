@@ -21,7 +21,8 @@ pub fn fuzz_headers(rng: &mut Rng) -> bool {
         if rng.chance(0.4) {
             corrupt(rng, &mut block);
         }
-        let (mut headers, mut header_bytes) = (Vec::new(), 0);
+        let mut headers = Vec::new();
+        let mut header_bytes = 0;
         let decode_result = decoder.decode(&block, |name, value| {
             header_bytes += name.len() + value.len();
             headers.push((name.to_vec(), value.to_vec()));
@@ -30,7 +31,8 @@ pub fn fuzz_headers(rng: &mut Rng) -> bool {
         if decode_result.is_err() {
             return false;
         }
-        let (mut uncompressed_block, mut roundtrip_headers) = (Vec::new(), Vec::new());
+        let mut uncompressed_block = Vec::new();
+        let mut roundtrip_headers = Vec::new();
         headers.iter().for_each(|(name, value)| hpack::put_header(&mut uncompressed_block, (0, name), value));
         let mut fresh_decoder = hpack::Decoder::default();
         let result = fresh_decoder
@@ -51,8 +53,8 @@ pub fn fuzz_json(rng: &mut Rng) -> bool {
         0 => {}
         // Replace everything after the first field's name with another sample, so that the text remains JSON.
         1 => {
-            let (replacement, colon) =
-                (rng.pick(&lines).as_bytes(), text.iter().position(|byte| *byte == b':').unwrap_or(0));
+            let replacement = rng.pick(&lines).as_bytes();
+            let colon = text.iter().position(|byte| *byte == b':').unwrap_or(0);
             text.splice(colon + 1..text.len() - 1, replacement.iter().copied());
         }
         _ => corrupt(rng, &mut text),

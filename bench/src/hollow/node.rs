@@ -68,12 +68,14 @@ struct CannedResponses {
 
 impl Node {
     pub fn new(node_id: u8, leader: SocketAddr, ready_file: PathBuf) -> Node {
-        let (mut write, mut read) = (Vec::new(), Vec::new());
+        let mut write = Vec::new();
+        let mut read = Vec::new();
         reply::write_status(&mut write, Status::Ok, 1);
         let start = reply::begin(&mut read);
         read.extend_from_slice(&1u64.to_le_bytes());
         read.extend_from_slice(&1u64.to_le_bytes());
-        let (key, value) = (&[b'k'; 17], &[b'v'; 100]);
+        let key = &[b'k'; 17];
+        let value = &[b'v'; 100];
         Record { key, value, mod_revision: 1, create_revision: 1, version: 1, lease: 0, flags: 0 }
             .write(true, &mut read);
         reply::finish(&mut read, start, Status::Ok, 0, 1);
@@ -225,7 +227,8 @@ impl Node {
             && self.log.last_index.0 - self.commit_index.0 < BATCHES_IN_FLIGHT_MAX
             && self.peers.len() == 2
         {
-            let (mut batch_bytes, mut count) = (0, 0);
+            let mut batch_bytes = 0;
+            let mut count = 0;
             while let Some((chunk_len, command_count)) = self.chunks.front()
                 && (batch_bytes == 0 || batch_bytes + chunk_len <= BATCH_BYTES_MAX)
             {
@@ -297,7 +300,8 @@ impl StageGroup for Node {
         let DiskEvent::Written { token, result } = event else { unreachable!("a node submits only writes") };
         result.expect("the disk works");
         if self.log.on_written(token) && !self.is_leader() {
-            let (leader, durable_index) = (self.peers[0].conn, self.log.durable_index.0);
+            let leader = self.peers[0].conn;
+            let durable_index = self.log.durable_index.0;
             self.send(leader, MessageKind::Durable, durable_index, &[]);
         }
     }
@@ -317,7 +321,8 @@ impl StageGroup for Node {
             self.advance_commit();
             self.propose(now, ports);
         } else if !self.proposals.is_empty() && !self.peers.is_empty() {
-            let (proposals, count) = (std::mem::take(&mut self.proposals), std::mem::take(&mut self.unchunked_count));
+            let proposals = std::mem::take(&mut self.proposals);
+            let count = std::mem::take(&mut self.unchunked_count);
             self.send(self.peers[0].conn, MessageKind::Forward, u64::from(count), &proposals);
             self.proposals = proposals;
             self.proposals.clear();

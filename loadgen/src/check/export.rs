@@ -46,11 +46,14 @@ fn write_operations(entries: &[HistoryEntry], out: &mut impl Write) -> io::Resul
 fn write_events(entries: &[HistoryEntry], out: &mut impl Write) -> io::Result<()> {
     let events =
         entries.iter().enumerate().flat_map(|(id, entry)| [(entry.start_ns, false, id), (entry.end_ns, true, id)]);
-    let (mut events, mut processes) = (Vec::from_iter(events), vec![0; entries.len()]);
-    let (mut idle_processes, mut new_processes) = (Vec::new(), 0u64..);
+    let mut events = Vec::from_iter(events);
+    let mut processes = vec![0; entries.len()];
+    let mut idle_processes = Vec::new();
+    let mut new_processes = 0u64..;
     events.sort_unstable();
     for (index, (time, is_end, id)) in events.into_iter().enumerate() {
-        let (HistoryEntry { op, key, value, outcome, .. }, process) = (entries[id], &mut processes[id]);
+        let HistoryEntry { op, key, value, outcome, .. } = entries[id];
+        let process = &mut processes[id];
         let function = if op == HistoryOp::Write { "write" } else { "read" };
         let kind = match outcome {
             _ if !is_end => "invoke",
@@ -78,7 +81,8 @@ mod tests {
 
     #[test]
     fn an_unknown_write_never_ends_and_retires_its_process() {
-        let (op, outcome) = (HistoryOp::Write, Outcome::Unknown);
+        let op = HistoryOp::Write;
+        let outcome = Outcome::Unknown;
         let first = HistoryEntry { client: 0, op, key: 7, value: 5, start_ns: 1, end_ns: 2, outcome, revision: 0 };
         let read = HistoryEntry { op: HistoryOp::Read, start_ns: 3, end_ns: 4, outcome: Outcome::Ok, ..first };
         let export = |format| {

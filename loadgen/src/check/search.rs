@@ -78,11 +78,13 @@ mod tests {
     #[test]
     fn a_long_history_of_a_real_register_is_accepted() {
         let mut rng = Rng::new(5);
-        let (mut value, mut entries) = (0, Vec::new());
+        let mut value = 0;
+        let mut entries = Vec::new();
         // Each operation takes effect at time `step * 10`. It starts a little earlier and ends a little later, so neighbouring
         // operations overlap.
         for step in 1..2_000u64 {
-            let (start_ns, end_ns) = (step * 10 - rng.below(25).min(step * 10), step * 10 + rng.below(25));
+            let start_ns = step * 10 - rng.below(25).min(step * 10);
+            let end_ns = step * 10 + rng.below(25);
             if rng.chance(0.3) {
                 value = step;
                 entries.push(write(step, start_ns, end_ns));

@@ -134,7 +134,8 @@ fn find_regressions<'a>(
     let mut entries_by_end: Vec<&HistoryEntry> = predecessors.collect();
     entries_by_end.sort_by_key(|entry| entry.end_ns);
     let mut entries_by_end = entries_by_end.into_iter().peekable();
-    let (mut newest_entry, mut regressions) = (None::<&HistoryEntry>, Vec::new());
+    let mut newest_entry = None::<&HistoryEntry>;
+    let mut regressions = Vec::new();
     for entry in entries_by_start {
         while let Some(predecessor) = entries_by_end.next_if(|predecessor| predecessor.end_ns < entry.start_ns) {
             if newest_entry.is_none_or(|newest_entry| predecessor.revision > newest_entry.revision) {

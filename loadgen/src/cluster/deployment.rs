@@ -41,14 +41,16 @@ fn random_hex() -> Result<String> {
 /// Writes `ca.pem`, and a `.pem` and a `.key` file for `client` and for each `node-N`.
 fn issue_certificates(addresses: &[IpAddr]) -> Result<TempDir> {
     let owner_only = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-    let (dir, mut params) = (tempfile::Builder::new().permissions(owner_only).tempdir()?, CertificateParams::default());
+    let dir = tempfile::Builder::new().permissions(owner_only).tempdir()?;
+    let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let authority = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
     fs::write(dir.path().join("ca.pem"), authority.pem())?;
     let nodes =
         (1..).zip(addresses).map(|(id, ip)| (format!("node-{id}"), vec![format!("node-{id}.quorate"), ip.to_string()]));
     for (name, alternative_names) in nodes.chain([("client".into(), vec!["client".into()])]) {
-        let (mut params, key) = (CertificateParams::new(alternative_names)?, KeyPair::generate()?);
+        let mut params = CertificateParams::new(alternative_names)?;
+        let key = KeyPair::generate()?;
         params.distinguished_name.push(DnType::CommonName, &name);
         fs::write(dir.path().join(format!("{name}.pem")), params.signed_by(&key, &authority)?.pem())?;
         fs::write(dir.path().join(format!("{name}.key")), key.serialize_pem())?;
@@ -67,7 +69,8 @@ impl Deployment {
         let certificates = system.tls.then(|| issue_certificates(&addresses)).transpose()?;
         let members =
             Vec::from_iter(places.iter().map(|(id, _, address)| format!("{id} {} {}", address.ip(), address.port())));
-        let (cluster_id, secret) = (random_hex()?, random_hex()?);
+        let cluster_id = random_hex()?;
+        let secret = random_hex()?;
         let scripts = in_parallel(&places, |(id, host, address)| {
             let machine_nodes = places.iter().filter(|(_, other, _)| other.facts.boot_id == host.facts.boot_id).count();
             let mut env = BTreeMap::from([
@@ -106,7 +109,9 @@ impl Deployment {
     pub fn nodes(&self, protocol: Protocol) -> Result<Vec<Node>> {
         let to_node = |(id, (process, first)): (u64, &(Process, SocketAddr))| {
             let address = |key: &str| Some(SocketAddr::new(first.ip(), first.port() + self.system.ports.get(key)?));
-            let (admin, agent, process) = (address("admin"), address("consul"), Some(process.clone()));
+            let admin = address("admin");
+            let agent = address("consul");
+            let process = Some(process.clone());
             Some(Node { id, process, address: address(protocol.cluster_file_key())?, admin, agent })
         };
         let nodes: Option<_> = (1..).zip(&self.nodes).map(to_node).collect();
@@ -137,7 +142,9 @@ impl Deployment {
 
     pub fn check_running(&self) -> Result<()> {
         for (index, (process, _)) in self.nodes.iter().enumerate() {
-            let (id, name, host) = (index + 1, &self.system.name, &process.host.name);
+            let id = index + 1;
+            let name = &self.system.name;
+            let host = &process.host.name;
             ensure!(
                 process.is_running(),
                 "node {id} of {name} on {host} has exited: {}",

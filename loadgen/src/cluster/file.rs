@@ -22,19 +22,21 @@ pub fn read_cluster(file: &Path, target: Protocol, ssh: &SshArgs) -> Result<(Vec
     let text = fs::read_to_string(file).map_err(|error| anyhow!("{file_name}: {error}; is the cluster started?"))?;
     let json: Value = serde_json::from_str(&text).with_context(|| format!("{file_name} is not JSON"))?;
     let entries = json["nodes"].as_array().with_context(|| format!("{file_name} has no list \"nodes\""))?;
-    let (mut nodes, mut processes) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut processes = Vec::new();
     let connect =
         |node: &Value| node["host"].as_str().map_or_else(|| Ok(Host::local()), |name| Host::connect(Some(name), ssh));
     for (node, host) in entries.iter().zip(in_parallel(entries, connect)) {
         // The data of a local server is assumed to be on the disk of this file.
-        let (host, data_dir) =
-            (host?, node["data"].as_str().map(PathBuf::from).or(node["host"].is_null().then(|| file.into())));
+        let host = host?;
+        let data_dir = node["data"].as_str().map(PathBuf::from).or(node["host"].is_null().then(|| file.into()));
         let process =
             node["pid"].as_u64().filter(|pid| *pid > 0).map(|pid| Process::existing(host, pid as u32, data_dir));
         processes.extend(process.clone());
         if let Some(address) = node[target.cluster_file_key()].as_str() {
             let address_of = |key: &str| node[key].as_str().map(resolve).transpose();
-            let (admin, agent) = (address_of("admin")?, address_of(Protocol::Consul.cluster_file_key())?);
+            let admin = address_of("admin")?;
+            let agent = address_of(Protocol::Consul.cluster_file_key())?;
             let id = node["id"].as_u64().unwrap_or(0);
             nodes.push(Node { id, process, address: resolve(address)?, admin, agent });
         }

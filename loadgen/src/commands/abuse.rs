@@ -127,7 +127,8 @@ struct Scenario {
 impl Scenario {
     fn from_args(args: &AttackArgs, target: &TargetArgs, load: &LoadArgs) -> Result<Scenario> {
         let (connections, dial_rate) = args.kind.defaults();
-        let (connections, dial_rate) = (args.attack_conns.unwrap_or(connections), args.dial_rate.unwrap_or(dial_rate));
+        let connections = args.attack_conns.unwrap_or(connections);
+        let dial_rate = args.dial_rate.unwrap_or(dial_rate);
         if connections == 0 || connections > CONNECTIONS_MAX {
             bail!("--attack-conns {connections} is not between 1 and {CONNECTIONS_MAX}");
         }

@@ -48,12 +48,13 @@ pub fn start(system: &System, inventory: &Inventory) -> Result<Deployment, Failu
 /// Returns how long the cluster took to serve.
 fn prepare(cluster: &Deployment, inventory: &Inventory) -> Result<Duration> {
     let System { name, protocol, flags, warmup_secs, .. } = &cluster.system;
-    let (depth, reads) =
-        (if *protocol == Protocol::Consul { 1 } else { 32 }, if protocol.has_reads() { 50 } else { 0 });
+    let depth = if *protocol == Protocol::Consul { 1 } else { 32 };
+    let reads = if protocol.has_reads() { 50 } else { 0 };
     let flags = format!("--prefix warm/k --keys 1000 --depth {depth} --reads {reads} {flags} --warmup 0");
     let (target, args) = LoadLine::parse_for(*protocol, &flags)?;
     let plan = Plan::from_args(&attach(&target, inventory, Some(cluster))?, &args.load)?;
-    let (write, start) = (if *protocol == Protocol::Zk { OpKind::CreateRoot } else { OpKind::Create }, Instant::now());
+    let write = if *protocol == Protocol::Zk { OpKind::CreateRoot } else { OpKind::Create };
+    let start = Instant::now();
     let is_ready = || match cluster.system.is_leader {
         Some(_) => plan.nodes.iter().any(|node| is_leader(*protocol, node, &plan.security)),
         None => plan.servers.iter().all(|server| probe::is_serving(&probe::single_server_plan(&plan, *server), write)),

@@ -196,7 +196,9 @@ pub fn run_command(args: &CompareArgs) -> Result<Exit, Failure> {
         // Each load gets a process of its own, so that its CPU time can be measured.
         inventory.load = LoadHosts::Listed(vec![Host::local()]);
     }
-    let (a, b, name) = (&sides[0].label, &sides[1].label, args.workload());
+    let a = &sides[0].label;
+    let b = &sides[1].label;
+    let name = args.workload();
     let description = workload::find(name).map_or("custom workload", |workload| workload.description);
     let series = json!({
         "title": format!("{a} against {b}: {name}"), "about": format!("A is {a}, B is {b}; runs {}.", args.order()),
@@ -258,7 +260,8 @@ impl Comparison<'_> {
 
     fn run_together(&mut self, first: usize, second: usize) -> Result<[Outcome; 2], Failure> {
         let port_offset = self.sides[first].target.system.as_ref().map_or(0, |system| system.nodes * PORTS_PER_NODE);
-        let (runs, args) = ([self.prepare(first, 0)?, self.prepare(second, port_offset)?], &self.args.measure);
+        let runs = [self.prepare(first, 0)?, self.prepare(second, port_offset)?];
+        let args = &self.args.measure;
         let measure =
             |run: &PreparedRun, mut gate: StartGate| measure_with(&run.target, args, run.dir.as_deref(), &mut gate);
         let [first_gate, second_gate] = StartGate::pair();
@@ -272,8 +275,8 @@ impl Comparison<'_> {
         let value_of = |result: &Value| result[metric].as_f64().filter(|value| *value > 0.0);
         let (a, b): (Vec<f64>, Vec<f64>) = self.pairs.iter().filter_map(|[a, b]| value_of(a).zip(value_of(b))).unzip();
         let ratios = Vec::from_iter(a.iter().zip(&b).map(|(a, b)| a / b));
-        let (ratio, tolerance) =
-            (Ratio::from_pairs(&ratios), self.args.max_regression.unwrap_or(DEFAULT_TOLERANCE_PERCENT));
+        let ratio = Ratio::from_pairs(&ratios);
+        let tolerance = self.args.max_regression.unwrap_or(DEFAULT_TOLERANCE_PERCENT);
         // The runs without a value may have been the worst ones.
         let is_complete = ratios.len() == self.pairs.len();
         let verdict = is_higher_better.map(|is_higher_better| {
@@ -301,7 +304,8 @@ impl Comparison<'_> {
     }
 
     fn finish(self, abort_reason: Option<String>) -> Result<Exit> {
-        let (args, mut notes) = (self.args, Vec::from_iter(self.problems()));
+        let args = self.args;
+        let mut notes = Vec::from_iter(self.problems());
         let figures = Vec::from_iter(METRICS.iter().filter_map(|(metric, direction)| self.figure(metric, *direction)));
         let mut exit = self.exit.or_worse(Exit::for_run(abort_reason.is_some(), false));
         for name in args.deciding_figures(&self.sides[0].plan) {
@@ -317,7 +321,10 @@ impl Comparison<'_> {
         let rows = Vec::from_iter(figures.into_iter().map(|(row, _)| row));
         let verdicts =
             json!({ "figures": rows, "notes": notes, "invalid": self.exit == Exit::Invalid, "partial": abort_reason });
-        let (a, b, count, secs) = (&args.a, &args.b, self.pairs.len(), self.sides[0].plan.secs);
+        let a = &args.a;
+        let b = &args.b;
+        let count = self.pairs.len();
+        let secs = self.sides[0].plan.secs;
         let text = format!(
             "A is `{a}`, B is `{b}`: {count} pairs of {secs} s, {}.\n\n{}",
             args.order(),

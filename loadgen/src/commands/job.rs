@@ -14,7 +14,8 @@ const PORT: u16 = 7500;
 
 /// Returns the manifest for the current command line. `kubectl apply -f -` accepts it.
 pub fn manifest(image: &str, worker_count: usize) -> Value {
-    let (mut words, mut args) = (std::env::args().skip(1), Vec::new());
+    let mut words = std::env::args().skip(1);
+    let mut args = Vec::new();
     while let Some(word) = words.next() {
         match word.strip_prefix("--print-job") {
             Some("") => _ = words.next(),
@@ -23,7 +24,8 @@ pub fn manifest(image: &str, worker_count: usize) -> Value {
         }
     }
     args.push(format!("--job-coordinator={NAME}-0.{NAME}:{PORT}"));
-    let (metadata, labels) = (json!({ "name": NAME }), json!({ "app.kubernetes.io/name": NAME }));
+    let metadata = json!({ "name": NAME });
+    let labels = json!({ "app.kubernetes.io/name": NAME });
     let selector = json!({ "matchLabels": labels });
     let pod = json!({
         "subdomain": NAME, "restartPolicy": "Never", "automountServiceAccountToken": false,

@@ -128,7 +128,8 @@ pub fn find_max_rate(
 
 /// Returns the highest rate for which `try_rate` has returned true, or 0. A result of `None` ends the search.
 fn search(max_rate: f64, mut try_rate: impl FnMut(f64) -> Option<bool>) -> f64 {
-    let (mut passing_rate, mut failing_rate) = (0.0, None);
+    let mut passing_rate = 0.0;
+    let mut failing_rate = None;
     for rate in LADDER_FRACTIONS.map(|fraction| round_rate(max_rate * fraction)) {
         match try_rate(rate) {
             // One stall of the machine can fail any step, so a success overrides the failure below it.

@@ -100,7 +100,8 @@ impl Agent {
 fn run(script: &str, mut is_abandoned: impl FnMut() -> bool) -> Result<String> {
     let mut command = Command::new("sh");
     command.args(["-c", script]).process_group(0).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let (mut child, start) = (command.spawn()?, Instant::now());
+    let mut child = command.spawn()?;
+    let start = Instant::now();
     let readers = [read_output(child.stdout.take().expect("piped")), read_output(child.stderr.take().expect("piped"))];
     while !readers.iter().all(JoinHandle::is_finished) || child.try_wait()?.is_none() {
         if is_abandoned() || start.elapsed() > SCRIPT_TIMEOUT {
@@ -112,7 +113,8 @@ fn run(script: &str, mut is_abandoned: impl FnMut() -> bool) -> Result<String> {
         }
         thread::sleep(Duration::from_millis(2));
     }
-    let (status, [output, errors]) = (child.wait()?, readers.map(|reader| reader.join().unwrap_or_default()));
+    let status = child.wait()?;
+    let [output, errors] = readers.map(|reader| reader.join().unwrap_or_default());
     ensure!(status.success(), "{} ({status})", last_lines(&errors));
     Ok(output.trim().into())
 }
@@ -131,7 +133,8 @@ fn stop(mut child: Child) {
 }
 
 pub fn serve() {
-    let (mut link, mut agent) = (Link::new(io::stdin(), io::stdout()).greet(), Agent::default());
+    let mut link = Link::new(io::stdin(), io::stdout()).greet();
+    let mut agent = Agent::default();
     while let Ok(request) = link.receive() {
         let response = agent.handle(request, || link.is_interrupted() || link.has_ended.load(Ordering::Relaxed));
         link.send(&response.map_err(|error| format!("{error:#}")));

@@ -52,7 +52,8 @@ impl fmt::Debug for Host {
 
 impl Host {
     fn without_agent() -> Host {
-        let (name, shell) = ("localhost".into(), vec!["sh".into(), "-c".into()]);
+        let name = "localhost".into();
+        let shell = vec!["sh".into(), "-c".into()];
         let mut host =
             Host { name, shell, facts: Facts::default(), is_remote: false, agent: None, copies: Mutex::default() };
         host.facts = host.call(Request::Facts).unwrap_or_default();
@@ -71,7 +72,9 @@ impl Host {
         if let Some(name) = destination {
             let ssh = shlex::split(args.ssh.as_deref().unwrap_or("ssh")).context("--ssh has an unclosed quote")?;
             host.shell = ssh.into_iter().chain(SSH_OPTIONS.into_iter().chain(["--", name]).map(Into::into)).collect();
-            (host.name, host.is_remote, installed_program) = (name.into(), true, args.remote_loadgen.clone());
+            host.name = name.into();
+            host.is_remote = true;
+            installed_program = args.remote_loadgen.clone();
         }
         let link = host.start_agent(installed_program, args.data.as_deref().unwrap_or("."));
         host.agent = Some(Mutex::new(link.with_context(|| format!("cannot start loadgen on {}", host.name))?));

@@ -85,7 +85,8 @@ impl Link {
         // Ctrl-C must reach only this process, which then collects the results and cleans up.
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().with_context(|| format!("cannot run {}", command.get_program().display()))?;
-        let (mut input, errors) = (child.stdin.take().expect("piped"), child.stderr.take().expect("piped"));
+        let mut input = child.stdin.take().expect("piped");
+        let errors = child.stderr.take().expect("piped");
         let errors = thread::spawn(|| last_lines(&io::read_to_string(errors).unwrap_or_default()));
         _ = io::copy(&mut preamble, &mut input); // If this fails, the command's own message is more useful.
         let mut link = Link::new(child.stdout.take().expect("piped"), input);
@@ -168,7 +169,8 @@ impl Link {
     fn close(&mut self, timeout: Duration) -> Option<String> {
         self.writer = None;
         self.socket.iter().for_each(|socket| _ = socket.shutdown(Shutdown::Both));
-        let ((mut child, errors), start) = (self.child.take()?, Instant::now());
+        let (mut child, errors) = self.child.take()?;
+        let start = Instant::now();
         while !errors.is_finished() && start.elapsed() < timeout {
             thread::sleep(Duration::from_millis(2));
         }

@@ -97,7 +97,8 @@ impl Sample {
         if processes.is_empty() {
             return Sample { machines: MachineStats::now(None), ..Sample::default() };
         }
-        let (mut sample, mut machines) = (Sample::default(), BTreeMap::new());
+        let mut sample = Sample::default();
+        let mut machines = BTreeMap::new();
         for (process, result) in processes.iter().zip(in_parallel(processes, Process::sample)) {
             let (usage, machine) =
                 result.map_err(|error| sample.error = Some(format!("{error:#}"))).unwrap_or_default();

@@ -43,7 +43,8 @@ pub fn usage(pid: u32) -> Option<Usage> {
     // Sum over all threads, because the process-level files count only the main thread.
     let mut run_time_ns = 0;
     for task in fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten() {
-        let (schedstat, status) = (read(task.path().join("schedstat")), read(task.path().join("status")));
+        let schedstat = read(task.path().join("schedstat"));
+        let status = read(task.path().join("status"));
         run_time_ns += schedstat.split(' ').next().and_then(|ns| ns.parse().ok()).unwrap_or(0u64);
         usage.context_switches +=
             parse_field(&status, "voluntary_ctxt_switches:") + parse_field(&status, "nonvoluntary_ctxt_switches:");
@@ -117,7 +118,8 @@ impl MachineStats {
 
     /// Adds the counters of another machine.
     pub fn plus(self, other: MachineStats) -> MachineStats {
-        let (cores, has_disk) = (self.cores + other.cores, self.has_disk || other.has_disk);
+        let cores = self.cores + other.cores;
+        let has_disk = self.has_disk || other.has_disk;
         MachineStats { cores, has_disk, ..self.combine(&other, u64::saturating_add) }
     }
 

@@ -34,7 +34,8 @@ impl Checks {
         first_client: usize,
         ttl_s: u64,
     ) -> Result<Checks, RunError> {
-        let (service, count) = (format!("loadgen-{}", unique_run_id()), ctx.plan.client_count());
+        let service = format!("loadgen-{}", unique_run_id());
+        let count = ctx.plan.client_count();
         let mut clients = vec![first_client; count];
         let send = |pool: &mut ClientPool<_>, client, index: usize, tag| {
             clients[index] = client;
@@ -123,11 +124,17 @@ pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunErro
         "sessions could not be opened",
     )?;
     let checks = Checks::register(&mut ctx, first_client, SHORT_TTL_S)?;
-    let (start, count) = (clock.now(), plan.client_count());
+    let start = clock.now();
+    let count = plan.client_count();
     let deadline = start + plan.secs * SECOND;
-    let (mut renewal_count, mut poll_rounds, mut redial_count) = (0, 0, 0u64);
-    let (mut ended_sessions, mut lost_checks) = (HashSet::new(), 0u64);
-    let (mut min_passing_checks, mut poll_count, mut latency) = (count as i64, 0u64, histogram());
+    let mut renewal_count = 0;
+    let mut poll_rounds = 0;
+    let mut redial_count = 0u64;
+    let mut ended_sessions = HashSet::new();
+    let mut lost_checks = 0u64;
+    let mut min_passing_checks = count as i64;
+    let mut poll_count = 0u64;
+    let mut latency = histogram();
     // Agents sync their checks to the catalog with a delay. So ignore the polls of a server until it has reported all checks as
     // passing once.
     let mut synced_pollers = HashSet::new();

@@ -22,7 +22,8 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         ctx.pool.add(plan.servers[index % plan.servers.len()]);
     }
     let mut latency = histogram();
-    let (mut closed_sessions, mut errors) = (0u64, 0u64);
+    let mut closed_sessions = 0u64;
+    let mut errors = 0u64;
     let _ = ctx.run_until(window.end, |pool, client_event| {
         window.advance(client_event.time);
         let Some(index) = client_event.client.checked_sub(first_client) else { return Ok(false) };

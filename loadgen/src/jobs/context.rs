@@ -100,7 +100,8 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         description: &str,
     ) -> Result<(), RunError> {
         const TAG: u32 = 0x7fff_0002;
-        let (mut remaining_responses, mut error_code) = (0, 0);
+        let mut remaining_responses = 0;
+        let mut error_code = 0;
         for client in clients {
             self.pool.send(client, request, TAG);
             remaining_responses += 1;
@@ -198,7 +199,8 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         mut send: impl FnMut(&mut ClientPool<T>, usize, usize),
     ) -> Result<BatchResult, RunError> {
         let clock = self.clock;
-        let (mut sent_at, mut remaining_responses) = (Vec::with_capacity(count), count);
+        let mut sent_at = Vec::with_capacity(count);
+        let mut remaining_responses = count;
         let mut result = BatchResult { failed_indexes: Vec::new(), notifications: 0, latency: histogram() };
         let mut send_next = |pool: &mut ClientPool<T>, client: usize, sent_at: &mut Vec<u64>| {
             if sent_at.len() < count {

@@ -24,7 +24,10 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         ctx.pool.send(client, Request::Create { key: &key(client, 0), is_ephemeral: false }, TAG_CREATE);
     }
     let mut latency = histogram();
-    let (mut create_count, mut errors, mut last_response_at, mut max_gap) = (0u64, 0u64, window.start, 0);
+    let mut create_count = 0u64;
+    let mut errors = 0u64;
+    let mut last_response_at = window.start;
+    let mut max_gap = 0;
     let result = ctx.run_until(window.end, |pool, ClientEvent { client, event, time }| {
         window.advance(time);
         match event {

@@ -66,9 +66,14 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut heartbeat_due_at: Vec<u64> =
         (0..plan.conns as u64).map(|index| start + HEARTBEAT_INTERVAL * index / plan.conns as u64).collect();
     let mut heartbeat_sent_at = vec![0; plan.conns];
-    let (mut latency, mut heartbeat_latency) = (histogram(), histogram());
-    let (mut notifications, mut change_count, mut merged_changes, mut errors) = (0u64, 0u64, 0u64, 0u64);
-    let (mut next_change_at, mut next_heartbeat_client) = (start, 0);
+    let mut latency = histogram();
+    let mut heartbeat_latency = histogram();
+    let mut notifications = 0u64;
+    let mut change_count = 0u64;
+    let mut merged_changes = 0u64;
+    let mut errors = 0u64;
+    let mut next_change_at = start;
+    let mut next_heartbeat_client = 0;
     let mut problems = Vec::new();
     'window: while clock.now() < window.end {
         let now = clock.now();

@@ -93,8 +93,10 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     candidates.iter().for_each(|&client| ctx.pool.send(client, Request::Acquire(&election.key), TAG_ACQUIRE));
     let mut holder = election.wait_for_leader(&mut ctx, &candidates)?.0;
     let meter = UsageMeter::start(plan, clock);
-    let (mut resign_failover_times, mut crash_failover_times, mut expiry_delays, mut latency) =
-        (Vec::new(), Vec::new(), Vec::new(), histogram());
+    let mut resign_failover_times = Vec::new();
+    let mut crash_failover_times = Vec::new();
+    let mut expiry_delays = Vec::new();
+    let mut latency = histogram();
     let deadline = clock.now() + plan.secs * SECOND;
     // A Consul session cannot be renewed on a connection with a pending watch, so crashes are not tested with Consul.
     let can_crash = plan.target != Protocol::Consul;

@@ -38,8 +38,11 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let start = clock.now();
     let deadline = last_expiry + 60 * SECOND;
     let mut background_writer = BackgroundWriter::new(writer, &root, start);
-    let (mut next_count_at, mut is_counting) = (start, false);
-    let (mut first_deleted_at, mut all_deleted_at, mut remaining_keys) = (0, 0, i64::MAX);
+    let mut next_count_at = start;
+    let mut is_counting = false;
+    let mut first_deleted_at = 0;
+    let mut all_deleted_at = 0;
+    let mut remaining_keys = i64::MAX;
     let total_keys = (plan.conns * EPHEMERALS_PER_SESSION) as i64;
     while all_deleted_at == 0 && clock.now() < deadline {
         let now = clock.now();

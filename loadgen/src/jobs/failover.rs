@@ -48,7 +48,8 @@ impl Watcher {
 pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
     let clock = ctx.clock;
-    let (writer, servers) = (ctx.connect_clients(1)?, plan.servers.clone());
+    let writer = ctx.connect_clients(1)?;
+    let servers = plan.servers.clone();
     let prefix = format!("{}/failover-{}", ctx.create_root()?, unique_run_id());
     let mut watchers: Vec<Watcher> = servers.iter().map(|_| Watcher::default()).collect();
     let first_watcher = ctx.connect_clients(servers.len())?;
@@ -72,9 +73,12 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     // For each lease: when its oldest unanswered renewal was sent, and until when its last acknowledged renewal keeps it alive.
     let mut renewal_sent_at = vec![None; lease_count];
     let mut valid_until = vec![start; lease_count];
-    let (mut write_count, mut renewal_count) = (0, 0);
+    let mut write_count = 0;
+    let mut renewal_count = 0;
     let mut acked_keys = HashSet::new();
-    let (mut early_expiries, mut redial_count, mut latency) = (0u64, 0u64, histogram());
+    let mut early_expiries = 0u64;
+    let mut redial_count = 0u64;
+    let mut latency = histogram();
     loop {
         let now = clock.now();
         let is_drained = || watchers.iter().all(|watcher| acked_keys.is_subset(&watcher.seen_keys));

@@ -36,14 +36,18 @@ pub(super) fn measure_fanout<'a, T: ClientProtocol>(
     change: impl Fn(u64) -> Request<'a>,
 ) -> Result<JobResult, RunError> {
     let plan = ctx.plan;
-    let (start, memory_before_mb) = (ctx.clock.now(), memory_mb(plan));
+    let start = ctx.clock.now();
+    let memory_before_mb = memory_mb(plan);
     let first_watcher = ctx.connect_clients(plan.conns)?;
     let connect_ns = ctx.clock.now() - start;
 
     let mut latency = histogram();
-    let (mut fanout_times, mut lost_notifications, mut event_count) = (Vec::new(), 0u64, 0u64);
+    let mut fanout_times = Vec::new();
+    let mut lost_notifications = 0u64;
+    let mut event_count = 0u64;
     let mut metrics = Map::new();
-    let (mut server_cpu_us, mut client_cpu_us) = (0.0, 0.0);
+    let mut server_cpu_us = 0.0;
+    let mut client_cpu_us = 0.0;
     // The warm-up lasts at most two rounds.
     let round_count = plan.warmup.min(2) + plan.secs;
     for round_index in 0..round_count {

@@ -43,7 +43,8 @@ pub fn run_deregistrations<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, 
     let writer = ctx.connect_clients(PRELOAD_CLIENTS)?;
     let other_instance_count = plan.client_count() * INSTANCES_PER_NODE;
     let send_registration = |pool: &mut ClientPool<T>, client, index: usize, tag| {
-        let (node, id) = (format!("loadgen-vm-{}", index / INSTANCES_PER_NODE), format!("loadgen-{index}"));
+        let node = format!("loadgen-vm-{}", index / INSTANCES_PER_NODE);
+        let id = format!("loadgen-{index}");
         let service = format!("loadgen-{}", index % (other_instance_count / INSTANCE_COUNT).max(1));
         let request = ConsulRequest::CatalogRegister { node: &node, service: &service, id: &id, check_count: 1 };
         pool.send(client, Request::Consul(request), tag);
@@ -80,13 +81,15 @@ pub fn run_registrations<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, Ru
     let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
     let meter = UsageMeter::start(plan, ctx.clock);
     let send_registration = |pool: &mut ClientPool<T>, client, index: usize| {
-        let (node, name) = (format!("loadgen-host-{}", index / 10), format!("loadgen-service-{index}"));
+        let node = format!("loadgen-host-{}", index / 10);
+        let name = format!("loadgen-service-{index}");
         let request = ConsulRequest::CatalogRegister { node: &node, service: &name, id: &name, check_count: 3 };
         pool.send(client, Request::Consul(request), index as u32);
     };
     let start = ctx.clock.now();
     let result = ctx.run_batch(0..plan.conns, plan.client_count(), 1, send_registration)?;
-    let (secs, failure_count) = ((ctx.clock.now() - start) as f64 / 1e9, result.failed_indexes.len());
+    let secs = (ctx.clock.now() - start) as f64 / 1e9;
+    let failure_count = result.failed_indexes.len();
     let mut metrics = meter.stop((plan.client_count() - failure_count) as u64);
     metrics.insert("ops_per_s".into(), round((plan.client_count() - failure_count) as f64 / secs));
     metrics.insert("errors".into(), failure_count.into());

@@ -19,7 +19,9 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         sent_at.push(clock.now());
         ctx.pool.send(client, Request::KeepAlive, TAG_KEEP_ALIVE);
     }
-    let (mut latency, mut renewals, mut errors) = (histogram(), 0u64, 0u64);
+    let mut latency = histogram();
+    let mut renewals = 0u64;
+    let mut errors = 0u64;
     let result = ctx.run_until(window.end, |pool, ClientEvent { client, event, time }| {
         window.advance(time);
         if let Event::Done { tag: TAG_KEEP_ALIVE, code, .. } = event {

@@ -31,7 +31,8 @@ impl Leases {
         first_client: usize,
         ttl_s: u64,
     ) -> Result<Leases, RunError> {
-        let (clock, mut requested_at) = (ctx.clock, vec![0; ctx.plan.client_count()]);
+        let clock = ctx.clock;
+        let mut requested_at = vec![0; ctx.plan.client_count()];
         let clients = first_client..first_client + ctx.plan.conns;
         let leases = Leases { base_id: unique_run_id(), requested_at: requested_at.clone(), clients };
         leases.request_each(ctx, "leases could not be granted", |index| {
@@ -104,15 +105,19 @@ pub(super) fn renew_on_schedule<T: ClientProtocol>(
     renew: impl Fn(&mut ClientPool<T>, usize),
     parse_renewal: impl Fn(Event) -> Option<(usize, bool)>,
 ) -> Result<JobResult, RunError> {
-    let (plan, clock) = (ctx.plan, ctx.clock);
+    let plan = ctx.plan;
+    let clock = ctx.clock;
     let count = plan.client_count();
     let mut window = Window::new(plan, clock);
     let start = window.warmup_start;
     let due_time = |index: u64| start + index * interval / count as u64;
     // The due time of each client's outstanding renewal.
     let mut pending_due_times = vec![None; count];
-    let (mut next_renewal, mut latency) = (0, histogram());
-    let (mut renewal_count, mut errors, mut problems) = (0u64, 0u64, Vec::new());
+    let mut next_renewal = 0;
+    let mut latency = histogram();
+    let mut renewal_count = 0u64;
+    let mut errors = 0u64;
+    let mut problems = Vec::new();
     'window: while clock.now() < window.end {
         let now = clock.now();
         window.advance(now);
@@ -163,12 +168,14 @@ pub fn run_expiry<T: ClientProtocol>(plan: &Plan, keys_per_lease: u64) -> Result
     let writer = ctx.connect_clients(2)?;
     let watcher = writer + 1;
     let root = ctx.create_root()?;
-    let (prefix, key) = (format!("{root}/expiry-{}", unique_run_id()), format!("{root}/background"));
+    let prefix = format!("{root}/expiry-{}", unique_run_id());
+    let key = format!("{root}/background");
     let first_client = ctx.connect_clients(plan.conns)?;
     let leases = Leases::grant(&mut ctx, first_client, EXPIRY_TTL_S)?;
     for offset in (0..keys_per_lease).step_by(KEYS_PER_TXN as usize) {
         let attach = |index: usize| {
-            let (first_key_number, lease) = (index as u64 * keys_per_lease + offset, leases.id(index));
+            let first_key_number = index as u64 * keys_per_lease + offset;
+            let lease = leases.id(index);
             EtcdRequest::AttachKeys {
                 prefix: &prefix,
                 first_key_number,
@@ -183,7 +190,8 @@ pub fn run_expiry<T: ClientProtocol>(plan: &Plan, keys_per_lease: u64) -> Result
     let count = plan.client_count();
     let due_time = |index: u64| leases.requested_at[index as usize] + EXPIRY_TTL_S * SECOND;
     let expiries = || (0..count as u64).map(due_time);
-    let (first_expiry, last_expiry) = (expiries().min().unwrap_or(0), expiries().max().unwrap_or(0));
+    let first_expiry = expiries().min().unwrap_or(0);
+    let last_expiry = expiries().max().unwrap_or(0);
     if clock.now() > first_expiry {
         return Err(RunError::Prepare("leases expired before all keys were attached: lower --clients".into()));
     }
@@ -191,8 +199,10 @@ pub fn run_expiry<T: ClientProtocol>(plan: &Plan, keys_per_lease: u64) -> Result
     let mut background_writer = BackgroundWriter::new(writer, &key, clock.now());
     background_writer.measure_from = first_expiry;
     let meter = UsageMeter::start(plan, clock);
-    let (mut remaining_keys, mut early_count, mut max_late_ns, mut max_early_ns) =
-        (count as u64 * keys_per_lease, 0u64, 0, 0);
+    let mut remaining_keys = count as u64 * keys_per_lease;
+    let mut early_count = 0u64;
+    let mut max_late_ns = 0;
+    let mut max_early_ns = 0;
     while remaining_keys > 0 && clock.now() < last_expiry + DELETION_TIMEOUT {
         let next_write_at = background_writer.send_due(&mut ctx.pool, clock.now());
         for client_event in ctx.poll(next_write_at)? {

@@ -36,7 +36,8 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let start = clock.now();
     let meter = UsageMeter::start(plan, clock);
     let mut latencies = [("stream", histogram()), ("pages", histogram())];
-    let (mut complete_lists, mut errors) = (0u64, 0u64);
+    let mut complete_lists = 0u64;
+    let mut errors = 0u64;
     let mut was_disconnected = false;
     for index in 0..plan.secs {
         let due_time = start + index * SECOND;
@@ -49,7 +50,8 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         } else {
             let mut record_count = 0;
             loop {
-                let (start, is_first) = (key(record_count), record_count == 0);
+                let start = key(record_count);
+                let is_first = record_count == 0;
                 let page = EtcdRequest::ListPage { prefix: &prefix, start: &start, limit: PAGE_SIZE, is_first };
                 let page_len = ctx.query_number(0, Request::Etcd(page))? as u64;
                 record_count += page_len;

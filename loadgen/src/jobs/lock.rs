@@ -209,7 +209,8 @@ pub fn run_herd<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let key = format!("{root}/herd-{}", unique_run_id());
     let clock = ctx.clock;
     let mut stats = HandoverStats::new(Window::new(plan, clock));
-    let (mut holder, mut released_at) = (None, clock.now());
+    let mut holder = None;
+    let mut released_at = clock.now();
     let mut is_watching = vec![false; plan.conns];
     let mut waiting_since = vec![clock.now(); plan.conns];
     for client in 0..plan.conns {

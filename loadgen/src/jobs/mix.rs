@@ -65,7 +65,8 @@ impl Outcome {
 
 /// Returns a random index into `weights`. The probability of each index is proportional to its weight.
 fn pick_weighted(rng: &mut Rng, weights: &[u64]) -> usize {
-    let (sample, mut cumulative_weight) = (rng.below(weights.iter().sum()), 0);
+    let sample = rng.below(weights.iter().sum());
+    let mut cumulative_weight = 0;
     let index = weights.iter().position(|weight| {
         cumulative_weight += weight;
         sample < cumulative_weight
@@ -82,7 +83,9 @@ pub fn run<T: ClientProtocol, M: MixedWorkload<T>>(plan: &Plan) -> Result<JobRes
     let mut pending_ops: Vec<(u64, usize)> =
         (0..plan.conns).map(|client| (clock.now(), workload.send_next(&mut ctx.pool, client))).collect();
     let mut op_stats = vec![OpStats::default(); M::OP_NAMES.len()];
-    let (mut retries, mut notifications, mut last_error) = (0u64, 0u64, None);
+    let mut retries = 0u64;
+    let mut notifications = 0u64;
+    let mut last_error = None;
     let result = ctx.run_until(window.end, |pool, ClientEvent { client, event, time }| {
         window.advance(time);
         let is_in_window = window.contains(time);

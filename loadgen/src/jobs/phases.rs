@@ -33,8 +33,10 @@ pub fn run<T: ClientProtocol>(plan: &Plan, is_async: bool) -> Result<JobResult, 
     let root = ctx.create_root()?;
     ctx.open_sessions(0..plan.conns)?;
     let clock = ctx.clock;
-    let (node_count, in_flight_max) = (plan.scale_up(SMALL_SCALE_NODES) as usize, max_in_flight(plan.target, is_async));
-    let (persistent_prefix, ephemeral_prefix) = (format!("{root}/lat"), format!("{root}/eph-{}", unique_run_id()));
+    let node_count = plan.scale_up(SMALL_SCALE_NODES) as usize;
+    let in_flight_max = max_in_flight(plan.target, is_async);
+    let persistent_prefix = format!("{root}/lat");
+    let ephemeral_prefix = format!("{root}/eph-{}", unique_run_id());
     type RequestBuilder = fn(&str) -> Request<'_>;
     let phases: [(&str, &str, RequestBuilder); 7] = [
         ("create", &persistent_prefix, |key| Request::Create { key, is_ephemeral: false }),
@@ -51,8 +53,11 @@ pub fn run<T: ClientProtocol>(plan: &Plan, is_async: bool) -> Result<JobResult, 
 
     let mut metrics = Map::new();
     let meter = UsageMeter::start(plan, clock);
-    let (mut latency, mut errors, mut notifications) = (histogram(), 0, 0);
-    let (start, mut phase_start) = (clock.now(), 0);
+    let mut latency = histogram();
+    let mut errors = 0;
+    let mut notifications = 0;
+    let start = clock.now();
+    let mut phase_start = 0;
     for (name, prefix, make_request) in &phases {
         phase_start = clock.now();
         let result = ctx.run_batch(0..plan.conns, node_count, in_flight_max, |pool, client, index| {

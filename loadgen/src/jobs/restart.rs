@@ -35,10 +35,13 @@ pub fn run(plan: &Plan) -> Result<JobResult, RunError> {
     let is_cache_cold = plan.processes.iter().all(|process| process.run("echo 3 >/proc/sys/vm/drop_caches").is_ok());
 
     let clock = Clock::start();
-    let (command, processes) = (plan.restart_cmd.clone(), plan.processes.clone());
+    let command = plan.restart_cmd.clone();
+    let processes = plan.processes.clone();
     let restart = std::thread::spawn(move || fault::restart(command.as_deref(), &processes, None));
     let probe_plan = Plan { keys: 1, ..plan.clone() };
-    let (mut first_read_at, mut first_write_at, mut attempts) = (0, 0, 0u64);
+    let mut first_read_at = 0;
+    let mut first_write_at = 0;
+    let mut attempts = 0u64;
     while clock.now() < RESTART_TIMEOUT && (first_read_at == 0 || first_write_at == 0) {
         attempts += 1;
         if first_read_at == 0 && probe::is_serving(&probe_plan, OpKind::Read) {

@@ -31,7 +31,10 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let meter = UsageMeter::start(plan, clock);
     victim.process().and_then(|process| process.signal(Signal::KILL)).map_err(RunError::local)?;
     let killed_at = clock.now();
-    let (mut latency, mut reconnected_count, mut lost_sessions, mut redial_count) = (histogram(), 0usize, 0u64, 0u64);
+    let mut latency = histogram();
+    let mut reconnected_count = 0usize;
+    let mut lost_sessions = 0u64;
+    let mut redial_count = 0u64;
     let mut reconnect_times = Vec::new();
     let _ = ctx.run_until(killed_at + RECONNECT_TIMEOUT, |pool, client_event| {
         match client_event.event {

@@ -30,7 +30,9 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     // For each watcher, the number of writes that it has been notified of.
     let mut seen_writes = vec![0usize; plan.conns];
     let mut latency = histogram();
-    let (mut notifications, mut merged_writes, mut errors) = (0u64, 0u64, 0u64);
+    let mut notifications = 0u64;
+    let mut merged_writes = 0u64;
+    let mut errors = 0u64;
     let mut problems = Vec::new();
     'window: while clock.now() < window.end + SECOND {
         let now = clock.now();

@@ -153,7 +153,8 @@ impl<D: Driver> Engine<D> {
 
     /// Sends operations from `source` until the time `issue_until`, then waits for responses until the time `give_up_at`.
     pub fn run<S: Source>(&mut self, source: &mut S, issue_until: u64, give_up_at: u64) -> io::Result<()> {
-        let (mut is_exhausted, mut give_up_at) = (false, give_up_at);
+        let mut is_exhausted = false;
+        let mut give_up_at = give_up_at;
         loop {
             let now = self.clock.now();
             self.run_timers(now);
@@ -229,7 +230,8 @@ impl<D: Driver> Engine<D> {
     /// last result of `source`.
     fn issue<S: Source>(&mut self, source: &mut S, now: u64) -> NextOp {
         let mut last_result = NextOp::Op(FREE_SLOT.op, 0);
-        let (mut queue_position, mut used_link_count) = (0, 0);
+        let mut queue_position = 0;
+        let mut used_link_count = 0;
         // A closed loop fills the first link of the queue before it uses the next. An open loop goes round-robin over the first
         // `CONNS_PER_TURN` links, and afterwards moves the links that it used to the end of the queue.
         while let Some(&index) = self.idle_links.get(queue_position) {

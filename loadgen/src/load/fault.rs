@@ -143,7 +143,9 @@ fn inject_in_turn(fault: &Fault, plan: &Plan) -> Result<usize> {
         plan.restart_cmd.is_none(),
         "--fault mixed needs servers that loadgen has started; use --system or a suite"
     );
-    let (start, pause, mut count) = (Instant::now(), Duration::from_secs_f64(fault.pause_secs), 0);
+    let start = Instant::now();
+    let pause = Duration::from_secs_f64(fault.pause_secs);
+    let mut count = 0;
     let has_time = || (start.elapsed() + 3 * pause).as_secs_f64() < plan.secs as f64 - fault.at_secs;
     while has_time() && !stop_flag().load(Ordering::Relaxed) {
         let kind = [FaultKind::Kill, FaultKind::Pause, FaultKind::Partition][count % 3];
@@ -209,7 +211,8 @@ fn measure_catch_up(plan: &Plan, node: &Node) -> Result<f64> {
     probe::run_op(&other_plan, Op { kind: OpKind::Create, ..marker });
     probe::run_op(&other_plan, marker)
         .context("cannot write the key that is used to check whether a node has caught up")?;
-    let (own_plan, own_node) = (plan.clone(), node.clone());
+    let own_plan = plan.clone();
+    let own_node = node.clone();
     let restart_thread = thread::spawn(move || start_node(&own_plan, &own_node));
     let node_plan = probe::single_server_plan(plan, node.address);
     let read_marker = Op { kind: OpKind::Read, ..marker };

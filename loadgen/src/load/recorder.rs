@@ -103,8 +103,8 @@ impl Recorder {
         if let Some(history_writer) = &mut self.history_writer {
             history_writer.on_end(finished_op);
         }
-        let (began_in_window, ended_in_window) =
-            (self.in_window(finished_op.intended_at), self.in_window(finished_op.finished_at));
+        let began_in_window = self.in_window(finished_op.intended_at);
+        let ended_in_window = self.in_window(finished_op.finished_at);
         let op_stats = stats_for(&mut self.stats, finished_op.op.kind);
         if began_in_window {
             self.slowest_writes.iter_mut().for_each(|writes| writes.add(finished_op));

@@ -84,7 +84,8 @@ fn coordinate(
     let watchers = WatcherPool::start(plan, clock);
     observer.on_ready();
     let warmup_start = clock.now() + processes.map_or(20 * MILLI, |pool| 100 * MILLI + 2 * pool.longest_round_trip);
-    let (start, end) = (warmup_start + plan.warmup * SECOND, warmup_start + (plan.warmup + plan.secs) * SECOND);
+    let start = warmup_start + plan.warmup * SECOND;
+    let end = warmup_start + (plan.warmup + plan.secs) * SECOND;
     gap_tracker.on_write(start);
     shared.warmup_start.store(warmup_start, Ordering::SeqCst);
     let (watchers, watchers_result) = match watchers {
@@ -105,7 +106,8 @@ fn coordinate(
         aggregator.drain(reports, observer);
     }
     sleep_unless_stopped(clock, start, &is_stopped);
-    let (first_sample, client_cpu_before) = (Sample::take(&plan.processes), procfs::process_cpu_us());
+    let first_sample = Sample::take(&plan.processes);
+    let client_cpu_before = procfs::process_cpu_us();
     let steal_sampler = plan.explain.then(|| thread::spawn(move || tail::sample_stolen_time(clock, end)));
     let fault = plan.fault.clone().map(|fault| {
         let plan = plan.clone();
@@ -116,7 +118,9 @@ fn coordinate(
             fault::inject(&fault, &plan, (clock.now() - start) as f64 / 1e9)
         })
     });
-    let (mut server_series, mut machine_series, mut sample) = (Vec::new(), Vec::new(), first_sample.clone());
+    let mut server_series = Vec::new();
+    let mut machine_series = Vec::new();
+    let mut sample = first_sample.clone();
     for second in 1..=plan.secs {
         sleep_unless_stopped(clock, start + second * SECOND, &is_stopped);
         let previous = std::mem::replace(&mut sample, Sample::take(&plan.processes));

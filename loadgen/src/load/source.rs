@@ -246,7 +246,8 @@ mod tests {
 
     #[test]
     fn retried_write_gets_a_unique_value() {
-        let (mut stamp_generator, mut seen_stamps) = (StampGenerator::new(0), std::collections::HashSet::new());
+        let mut stamp_generator = StampGenerator::new(0);
+        let mut seen_stamps = std::collections::HashSet::new();
         for key in 0..100 {
             let mut op = Op { kind: OpKind::Write, key, stamp: stamp_generator.next() };
             for _ in 0..10 {
@@ -308,7 +309,9 @@ mod tests {
     #[test]
     fn ticks_delay_operations_but_not_their_intended_starts() {
         let source = OpenLoop::new(generator(0.0), Rng::new(9), segment(1000.0, 15_000_000_000), true, 5_000_000_000);
-        let (mut source, mut now, mut times) = (source.with_tick(10_000_000), 0, Vec::new());
+        let mut source = source.with_tick(10_000_000);
+        let mut now = 0;
+        let mut times = Vec::new();
         loop {
             match source.next(now) {
                 NextOp::WaitUntil(time) => now = time,

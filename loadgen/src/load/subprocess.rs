@@ -125,7 +125,8 @@ fn start_worker(plan: &Plan, host: &Host) -> Result<Connection> {
 }
 
 fn accept_pods(listener: &TcpListener, count: usize) -> Result<Vec<Connection>> {
-    let (mut pods, start) = (Vec::new(), Instant::now());
+    let mut pods = Vec::new();
+    let start = Instant::now();
     listener.set_nonblocking(true)?;
     while pods.len() < count {
         let can_wait = start.elapsed() < POD_TIMEOUT && !stop_flag().load(Ordering::Relaxed);
@@ -205,7 +206,8 @@ impl Proxy {
     fn compare_clocks(&mut self, clock: Clock) -> Result<u64> {
         let mut probes = Vec::new();
         for _ in 0..CLOCK_PROBES {
-            let (sent_at, own_wall) = (clock.now(), wall_time());
+            let sent_at = clock.now();
+            let own_wall = wall_time();
             self.link.send(&ParentMessage::ReadClock);
             let ChildMessage::Clock { monotonic, wall } = self.link.receive()? else {
                 bail!("it did not send its time")
@@ -258,8 +260,9 @@ impl Proxy {
                     _ = seconds.send(second);
                 }
                 Some(ChildMessage::Ended { gaps, last_error, realtime_error, notes, cpu_us, longest_pause }) => {
-                    (self.report.gaps, self.report.cpu_us, self.report.longest_pause_ms) =
-                        (gaps, cpu_us, longest_pause / MILLI);
+                    self.report.gaps = gaps;
+                    self.report.cpu_us = cpu_us;
+                    self.report.longest_pause_ms = longest_pause / MILLI;
                     if last_error.is_some() {
                         *shared.last_error.lock().expect("not poisoned") = last_error;
                     }
@@ -304,7 +307,8 @@ impl Proxy {
 
 /// Returns the intersection of two sorted lists of intervals.
 fn intersect(left: &[(u64, u64)], right: &[(u64, u64)]) -> Vec<(u64, u64)> {
-    let (mut index, mut intersection) = (0, Vec::new());
+    let mut index = 0;
+    let mut intersection = Vec::new();
     for &(from, to) in left {
         while index < right.len() && right[index].1 <= from {
             index += 1;

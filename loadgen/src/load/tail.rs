@@ -94,7 +94,8 @@ pub fn sample_stolen_time(clock: Clock, end: u64) -> Vec<(u64, u64)> {
 }
 
 fn fetch_batches(plan: &Plan, clock: Clock) -> Option<Vec<Batch>> {
-    let (wall_at_zero, mut batches) = (1000 * unique_run_id() - clock.now(), Vec::new());
+    let wall_at_zero = 1000 * unique_run_id() - clock.now();
+    let mut batches = Vec::new();
     for node in plan.all_nodes() {
         let timeline = get_json(node.admin?, "/trace?select=timeline", &Default::default())?;
         for (start_ms, micros, is_leader, longest_step, tasks) in
@@ -110,8 +111,9 @@ fn fetch_batches(plan: &Plan, clock: Clock) -> Option<Vec<Batch>> {
 
 /// Names the first cause that explains a third of a write's latency.
 fn attribute<'a>(write: &SlowWrite, batches: &'a [Batch], stolen_times: &[(u64, u64)]) -> &'a str {
-    let (start, end, explains) =
-        (write.intended_at, write.intended_at + write.latency, |time| 3 * time >= write.latency);
+    let start = write.intended_at;
+    let end = write.intended_at + write.latency;
+    let explains = |time| 3 * time >= write.latency;
     let [first, last] = [start, end].map(|time| stolen_times.partition_point(|sample| sample.0 <= time));
     if stolen_times
         .get(first.saturating_sub(1))

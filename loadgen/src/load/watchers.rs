@@ -50,8 +50,10 @@ impl WatcherPool {
     }
 
     fn spawn<T: ClientProtocol>(plan: &Plan, clock: Clock) -> Result<WatcherPool, RunError> {
-        let (window, plan) = (Arc::new(Window::default()), plan.clone());
-        let (thread_window, (ready_tx, ready_rx)) = (window.clone(), channel());
+        let window = Arc::new(Window::default());
+        let plan = plan.clone();
+        let thread_window = window.clone();
+        let (ready_tx, ready_rx) = channel();
         // The pool is not `Send`, so the new thread creates it.
         let thread = thread::spawn(move || match connect_watchers::<T>(&plan, clock) {
             Ok(mut pool) => {
@@ -88,7 +90,8 @@ fn connect_watchers<T: ClientProtocol>(plan: &Plan, clock: Clock) -> Result<Clie
     let mut pool = ClientPool::<T>::new(clock, settings).map_err(RunError::epoll)?;
     (0..plan.watchers).for_each(|index| _ = pool.add(plan.servers[index % plan.servers.len()]));
     let key_dir = plan.prefix.rsplit_once('/').map_or("", |(key_dir, _)| key_dir);
-    let (mut remaining_watches, mut events) = (plan.watchers, Vec::new());
+    let mut remaining_watches = plan.watchers;
+    let mut events = Vec::new();
     let deadline = clock.now() + SETUP_TIMEOUT;
     while remaining_watches > 0 {
         pool.turn(deadline, &mut events).map_err(RunError::epoll)?;
@@ -108,12 +111,14 @@ fn connect_watchers<T: ClientProtocol>(plan: &Plan, clock: Clock) -> Result<Clie
 }
 
 fn count_events<T: ClientProtocol>(pool: &mut ClientPool<T>, window: &Window) -> WatcherStats {
-    let (mut stats, mut events) = (WatcherStats::default(), Vec::new());
+    let mut stats = WatcherStats::default();
+    let mut events = Vec::new();
     while !window.is_over.load(Ordering::Relaxed) && stats.error.is_none() {
         if let Err(error) = pool.turn(pool.clock.now() + POLL_INTERVAL, &mut events) {
             stats.error = Some(error.to_string());
         }
-        let (start, end) = (window.start.load(Ordering::Relaxed), window.end.load(Ordering::Relaxed));
+        let start = window.start.load(Ordering::Relaxed);
+        let end = window.end.load(Ordering::Relaxed);
         for ClientEvent { event, time, .. } in events.drain(..) {
             match event {
                 Event::WatchFired if start > 0 => stats.event_count += u64::from((start..end).contains(&time)),

@@ -214,7 +214,8 @@ impl<'a, D: Driver> Worker<'a, D> {
         let mut seed_rng = Rng::new(plan.seed);
         let mut rng = (0..=self.thread).map(|_| seed_rng.fork()).last().expect("at least one");
         let pacing_rng = rng.fork();
-        let (shard, shard_count) = (self.thread as u64, plan.total_threads() as u64);
+        let shard = self.thread as u64;
+        let shard_count = plan.total_threads() as u64;
         let picker = KeyPicker::new(plan.dist, plan.keys, shard, shard_count);
         let generator = OpGenerator::new(rng, picker, plan.reads, StampGenerator::new(self.thread));
         let generator = generator.with_writes(plan.writes, shard, shard_count, plan.client_count() as u64);

@@ -60,7 +60,8 @@ impl ZkResponder {
         if frame.len() < 8 {
             return None;
         }
-        let (xid, kind) = (i32_at(frame, 0), i32_at(frame, 4));
+        let xid = i32_at(frame, 0);
+        let kind = i32_at(frame, 4);
         let path = || -> Option<&[u8]> {
             let length = u32::from_be_bytes(frame.get(8..12)?.try_into().ok()?) as usize;
             frame.get(12..12 + length)

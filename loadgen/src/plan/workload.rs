@@ -139,7 +139,9 @@ pub fn list() -> String {
             WorkloadKind::Job(_, clients) => writeln!(text, "    {clients} clients by default (--clients)"),
             WorkloadKind::LoadSpec(load) if load.writes == WriteKind::Insert && load.reads == Some(0.0) => {
                 let small_load = load.scaled(Scale::Small);
-                let (small_conns, full_conns, depth) = (small_load.conns, load.conns, load.depth);
+                let small_conns = small_load.conns;
+                let full_conns = load.conns;
+                let depth = load.depth;
                 writeln!(
                     text,
                     "    small: {small_conns} connections x {depth}; full: {full_conns}; every write creates a new key"

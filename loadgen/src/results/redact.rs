@@ -54,7 +54,8 @@ fn replace_path(text: &str, path: &str, replacement: &str) -> String {
     let mut output = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(offset) = rest.find(path) {
-        let (before, after) = (&rest[..offset], &rest[offset + path.len()..]);
+        let before = &rest[..offset];
+        let after = &rest[offset + path.len()..];
         output.push_str(before);
         let starts_at_boundary = !output.bytes().next_back().is_some_and(|byte| is_name_byte(byte) || byte == b'/');
         let ends_at_boundary = !after.bytes().next().is_some_and(is_name_byte);

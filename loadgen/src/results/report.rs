@@ -87,7 +87,8 @@ fn generate(dir: &Path) -> Result<ReportFiles> {
 
 /// The README of a folder, and the charts of its ladders.
 fn folder_files(folder: &folder::ResultsFolder) -> Vec<(PathBuf, String)> {
-    let (mut readme, mut files) = (tables::readme(folder), Vec::new());
+    let mut readme = tables::readme(folder);
+    let mut files = Vec::new();
     for (number, (title, svg)) in (1..).zip(site::ladder_charts(folder)) {
         readme += &format!("\n![{title}](ladder-{number}.svg)\n");
         files.push((folder.path.join(format!("ladder-{number}.svg")), svg));

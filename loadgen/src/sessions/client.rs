@@ -23,7 +23,8 @@ pub fn open_sessions(servers: &[SocketAddr], count: usize, timeout_ms: i32) -> i
     let mut connect_request = Vec::new();
     Session::new(&SecurityConfig::default(), timeout_ms).handshake(&mut connect_request);
     let mut clients: Vec<Client> = Vec::with_capacity(count);
-    let (clock, mut next_to_ping) = (Clock::start(), 0);
+    let clock = Clock::start();
+    let mut next_to_ping = 0;
     let ping_interval = timeout_ms as u64 * MILLI / 3;
     let mut next_ping_round = ping_interval;
     while clients.len() < count {

@@ -198,7 +198,8 @@ mod tests {
             ("leadership lost while committing log", Verdict::Unknown(500)),
             ("rpc error making call: stream closed", Verdict::Unknown(500)),
         ] {
-            let (mut consul, mut completions) = (driver(), Vec::new());
+            let mut consul = driver();
+            let mut completions = Vec::new();
             consul.spec = Arc::new(RequestSpec { records_history: false, ..(*consul.spec).clone() });
             consul.encode(&Op { kind: OpKind::Write, key: 7, stamp: 1 }, 0, &mut Vec::new());
             let length = message.len();
@@ -222,7 +223,8 @@ mod tests {
     #[test]
     fn plain_and_chunked_responses_are_matched_in_order() {
         let mut consul = driver();
-        let (mut out, mut completions) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut completions = Vec::new();
         let requests = [(3, OpKind::Write), (1, OpKind::Read), (2, OpKind::Read), (0, OpKind::Write)];
         for (tag, kind) in requests {
             consul.encode(&Op { kind, key: 1, stamp: 5 }, tag, &mut out);

@@ -102,7 +102,8 @@ mod tests {
         let spec =
             RequestSpec { dns_record_type: DnsRecordType::Srv, ..RequestSpec::for_test(Protocol::Dns, "web", 8, 0) };
         let mut dns = DnsDriver::new(&Arc::new(spec), 4);
-        let (mut out, mut completions) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut completions = Vec::new();
         dns.encode(&Op { kind: OpKind::Read, key: 0, stamp: 0 }, 3, &mut out);
         let expected = b"\0\x2f\0\x03\x01\0\0\x01\0\0\0\0\0\x01\x03web\x07service\x06consul\0\0\x21\0\x01\0\0\x29\x10\0\0\0\0\0\0\0";
         assert_eq!(out, expected);

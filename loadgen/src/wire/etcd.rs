@@ -151,7 +151,8 @@ impl EtcdDriver {
     /// Otherwise sends it again and returns false.
     fn on_cas(&mut self, tag: u32, out: &mut Vec<u8>) -> bool {
         let call = &self.calls[tag as usize];
-        let (rmw, response) = (call.rmw, call.message.get(5..).unwrap_or_default());
+        let rmw = call.rmw;
+        let response = call.message.get(5..).unwrap_or_default();
         self.spec.seen_revisions[rmw.key as usize].fetch_max(txn::revision(response), Ordering::Relaxed);
         if txn::succeeded(response) {
             return true;
@@ -164,10 +165,12 @@ impl EtcdDriver {
     /// Encodes a transaction that writes the key if its mod revision equals `revision`. With `get_on_failure`, the failure branch
     /// reads the key.
     fn encode_cas(&mut self, key: u64, stamp: u64, revision: u64, get_on_failure: bool) {
-        let (mut key_bytes, mut value) = (Vec::new(), Vec::new());
+        let mut key_bytes = Vec::new();
+        let mut value = Vec::new();
         self.spec.push_key(key, &mut key_bytes);
         self.spec.push_value(stamp, &mut value);
-        let (mut get_op, mut put_op) = (Vec::new(), Vec::new());
+        let mut get_op = Vec::new();
+        let mut put_op = Vec::new();
         put_field(&mut get_op, RangeRequest::KEY, &key_bytes);
         put_field(&mut put_op, PutRequest::KEY, &key_bytes);
         put_field(&mut put_op, PutRequest::VALUE, &value);
@@ -231,7 +234,8 @@ fn verdict_of(code: i32) -> Verdict {
 
 /// Returns the revision that was written or read, and the stamp of the value that was read.
 fn parse_response(kind: OpKind, message: &[u8]) -> (u64, u64) {
-    let (mut revision, mut stamp) = (0, 0);
+    let mut revision = 0;
+    let mut stamp = 0;
     for (field, value) in fields(message) {
         match (field, value) {
             (EmptyResponse::HEADER, Value::Bytes(header)) if !kind.is_read() => {

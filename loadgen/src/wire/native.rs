@@ -40,7 +40,8 @@ impl Template {
             frame
         };
         let flip = |bytes: &[u8]| bytes.iter().map(|byte| !byte).collect::<Vec<u8>>();
-        let (key, value) = (vec![0; spec.key_len()], &spec.value);
+        let key = vec![0; spec.key_len()];
+        let value = &spec.value;
         let frame = frame_of(&key, value, 0);
         Template {
             key_offsets: diff_offsets(&frame, &frame_of(&flip(&key), value, 0), key.len()),
@@ -240,7 +241,8 @@ impl NativeDriver {
         if rmw.is_writing {
             return self.retry_on_conflict(OpKind::Rmw, tag, reply, out);
         }
-        let (mut key, mut value) = (Vec::new(), Vec::new());
+        let mut key = Vec::new();
+        let mut value = Vec::new();
         self.spec.push_key(rmw.key, &mut key);
         self.spec.push_value(rmw.stamp, &mut value);
         let body = encode_cas(key, value, first_record(reply.body).map_or(0, |record| record.mod_revision), false);
@@ -399,7 +401,8 @@ pub mod tests {
         let mut native = NativeDriver::new(&Arc::new(spec), 8);
         native.connection.is_ready = true;
         native.spec.seen_revisions[7].store(0x0102_0304, Ordering::Relaxed);
-        let (mut out, mut completions) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut completions = Vec::new();
         native.encode(&Op { kind: OpKind::CompareAndSwap, key: 7, stamp: 0x55 }, 3, &mut out);
         let parse_request = |out: &[u8]| {
             let write = Write::open(body(out).1).expect("an archive");
@@ -428,7 +431,8 @@ pub mod tests {
     #[test]
     fn replies_are_matched_by_id_and_errors_map_to_verdicts() {
         let mut native = driver(1, 16);
-        let (mut out, mut completions) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut completions = Vec::new();
         native.handshake(&mut out);
         let mut input = Vec::new();
         wire::put_frame(&mut input, ResponseKind::Welcome as u8, 0, &Welcome { body_max: 9 }.encode());

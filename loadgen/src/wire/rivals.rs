@@ -56,7 +56,8 @@ impl Driver for NatsDriver {
 
     fn handshake(&mut self, out: &mut Vec<u8>) {
         let random_id = std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), 0);
-        (self.inbox, self.is_ready) = (format!("_INBOX.{random_id:x}"), false);
+        self.inbox = format!("_INBOX.{random_id:x}");
+        self.is_ready = false;
         _ = write!(out, "CONNECT {{\"verbose\":false}}\r\nSUB {}.* 1\r\nPING\r\n", self.inbox);
     }
 
@@ -75,9 +76,10 @@ impl Driver for NatsDriver {
     fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, completions: &mut Vec<Completion>) -> DecodeResult<usize> {
         let mut rest = input;
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
-            let (line, mut tail) = (String::from_utf8_lossy(&rest[..end]), &rest[end + 1..]);
-            let (mut words, error) =
-                (line.split_ascii_whitespace(), || DecodeError(format!("NATS sent {:?}", line.trim())));
+            let line = String::from_utf8_lossy(&rest[..end]);
+            let mut tail = &rest[end + 1..];
+            let mut words = line.split_ascii_whitespace();
+            let error = || DecodeError(format!("NATS sent {:?}", line.trim()));
             match words.next() {
                 Some("MSG") => {
                     let tag =
@@ -105,7 +107,8 @@ mod tests {
     #[test]
     fn only_a_complete_acknowledgement_of_nats_counts() {
         let mut driver = NatsDriver::new(&RequestSpec::for_test(Protocol::Nats, "k", 1, 1).into(), 9);
-        let (mut out, mut completions) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut completions = Vec::new();
         let input = b"PING\r\nMSG i.7 1 12\r\n{\"stream\":1}\r\nMSG i.8 1 11\r\n{\"error\":1}\r\nMSG i.2 1 12\r\n{";
         assert_eq!(driver.decode(input, &mut out, &mut completions), Ok(input.len() - 15));
         assert_eq!(

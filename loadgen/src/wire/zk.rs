@@ -392,7 +392,8 @@ pub mod tests {
         let mut zk = connected_driver(ReadMode::Local);
         // Both scans use the same tag, so the second scan also shows that the failure of the first is forgotten.
         for (codes, expected) in [([0, NO_AUTH, 0], Verdict::Failed(NO_AUTH)), ([0, NO_NODE, 0], Verdict::Ok)] {
-            let (mut out, mut completions) = (Vec::new(), Vec::new());
+            let mut out = Vec::new();
+            let mut completions = Vec::new();
             zk.encode(&Op { kind: OpKind::Scan, key: 3, stamp: 2 }, 1, &mut out);
             let replies = codes.map(|code| reply(1 | SCAN_BIT, code, &[])).concat();
             assert_eq!(zk.decode(&replies, &mut out, &mut completions), Ok(replies.len()));
@@ -403,7 +404,8 @@ pub mod tests {
     #[test]
     fn a_write_with_a_stale_version_reads_again() {
         let mut zk = connected_driver(ReadMode::Local);
-        let (mut out, mut completions) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut completions = Vec::new();
         zk.encode(&Op { kind: OpKind::Rmw, key: 3, stamp: 7 }, 2, &mut out);
         let read_reply = |version: i32| {
             let mut body = Vec::new();

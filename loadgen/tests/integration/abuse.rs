@@ -78,7 +78,8 @@ fn remote_server_is_rejected() {
 #[test]
 #[ignore = "slow: runs twelve attacks of six seconds"]
 fn quorate_withstands_each_attack() {
-    let (cluster, mut failures) = (Cluster::start(), Vec::new());
+    let cluster = Cluster::start();
+    let mut failures = Vec::new();
     for target in ["native", "zk"] {
         for flags in ATTACKS {
             if let Err(error) = check_attack(&cluster, target, flags) {

@@ -19,8 +19,8 @@ fn open_loop_latency_includes_the_full_stall() {
     };
     let mut noise_reports = Vec::new();
     for _ in 0..3 {
-        let (null_server, healthy_server) =
-            (NullServer::start_with("zk", &["--stall-at", "4", "--stall-ms", "1000"]), NullServer::start("zk"));
+        let null_server = NullServer::start_with("zk", &["--stall-at", "4", "--stall-ms", "1000"]);
+        let healthy_server = NullServer::start("zk");
         let (result, control_run) = thread::scope(|scope| {
             let control_run = scope.spawn(|| json(&run("zk", &healthy_server.address, LOAD_FLAGS)));
             (json(&run("zk", &null_server.address, LOAD_FLAGS)), control_run.join().expect("the run ends"))

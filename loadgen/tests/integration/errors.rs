@@ -183,8 +183,10 @@ fn unwritable_folder_is_rejected_before_the_load() {
 #[test]
 #[ignore = "needs root or user namespaces"]
 fn results_are_printed_when_the_disk_is_full() {
-    let (folder, null_server) = (tempfile::tempdir().expect("scratch"), NullServer::start("zk"));
-    let (dir, server) = (folder.path().display(), &null_server.address);
+    let folder = tempfile::tempdir().expect("scratch");
+    let null_server = NullServer::start("zk");
+    let dir = folder.path().display();
+    let server = &null_server.address;
     let script = format!(
         "mount -t tmpfs -o size=12k none {dir} && exec {LOADGEN} run --json --target zk --servers {server} \
         --keys 50 --conns 2 --warmup 0 --secs 2 --rate 500 --results {dir}/run"

@@ -19,7 +19,8 @@ fn in_lab(script: &str) -> Output {
         pgrep -ax loadgen
         exit 99"#
     );
-    let (dir, lab) = (tempfile::tempdir().unwrap(), concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/lab"));
+    let dir = tempfile::tempdir().unwrap();
+    let lab = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/lab");
     Command::new(lab).current_dir(&dir).args(["1", "3", "bash", "-c", &script, LOADGEN]).output().unwrap()
 }
 

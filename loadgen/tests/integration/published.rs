@@ -38,9 +38,10 @@ fn results_contain_no_local_paths() {
 
 #[test]
 fn a_user_command_is_stored_without_its_local_paths() {
-    let (null_server, scratch_dir) = (NullServer::start("zk"), tempfile::tempdir().expect("scratch"));
-    let (work_dir, results_dir) =
-        (scratch_dir.path().canonicalize().expect("there"), scratch_dir.path().join("results"));
+    let null_server = NullServer::start("zk");
+    let scratch_dir = tempfile::tempdir().expect("scratch");
+    let work_dir = scratch_dir.path().canonicalize().expect("there");
+    let results_dir = scratch_dir.path().join("results");
     std::fs::write(work_dir.join("marker"), "").expect("a file");
     let fault_cmd = format!("test -e {}/marker", work_dir.display());
     let mut command = run_command("zk", &null_server.address, "--secs 1 --keys 10 --fault-at 0.1");

@@ -74,7 +74,8 @@ fn ladder_finds_the_highest_passing_rate_or_none() {
     let dir = folder.path().join("ladder");
     let flags = format!("--conns 4 --depth 4 --secs 1 --ladder p99<=5s --results {}", dir.display());
     let result = json(&run("consul", &null_server.address, &flags));
-    let (max_rate, best_rate) = (result["closed_ops_per_s"].as_f64(), result["within_per_s"].as_f64());
+    let max_rate = result["closed_ops_per_s"].as_f64();
+    let best_rate = result["within_per_s"].as_f64();
     let steps = result["steps"].as_array().expect("a list");
     let rate = |step: &serde_json::Value| step["rate"].as_f64().expect("a number");
     // Derive the expected rate from the steps' own results, because on a busy machine every step may miss the latency objective.

@@ -147,8 +147,8 @@ fn charts_name_their_commit_and_machine() {
 #[test]
 #[ignore = "slow: draws all committed results"]
 fn generated_site_is_self_contained() {
-    let (scratch_dir, results_dir) =
-        (tempfile::tempdir().expect("scratch"), concat!(env!("CARGO_MANIFEST_DIR"), "/../results"));
+    let scratch_dir = tempfile::tempdir().expect("scratch");
+    let results_dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../results");
     let output = report(scratch_dir.path(), &["--site", "site", results_dir]);
     assert!(output.status.success(), "{output:?}");
     for name in PAGES {
@@ -169,7 +169,8 @@ fn generated_site_is_self_contained() {
 #[test]
 fn a_check_finds_a_stale_chart_of_the_readme() {
     let project = project();
-    let (dir, readme) = (project.path(), project.path().join("results/README.md"));
+    let dir = project.path();
+    let readme = project.path().join("results/README.md");
     assert!(report(dir, &["--claims", "results"]).status.success());
     let text = fs::read_to_string(&readme).expect("there");
     assert_eq!(between(&text, "src=\"", "\""), ["latency.svg", "failover.svg"]);

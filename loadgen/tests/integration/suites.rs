@@ -52,7 +52,8 @@ fn mistakes_in_a_suite_are_named() {
 
 #[test]
 fn a_killed_loadgen_leaves_no_server_and_no_data() {
-    let (dir, is_up) = (tempfile::tempdir().unwrap(), || TcpStream::connect("127.0.0.1:25730").is_ok());
+    let dir = tempfile::tempdir().unwrap();
+    let is_up = || TcpStream::connect("127.0.0.1:25730").is_ok();
     let args = "run --system null --rate 10 --secs 100 --first-port 25730".split(' ');
     let mut loadgen = Process::spawn(Command::new(LOADGEN).current_dir(&dir).args(args));
     wait_until("the server runs", is_up);
@@ -62,7 +63,8 @@ fn a_killed_loadgen_leaves_no_server_and_no_data() {
 
 #[test]
 fn a_killed_loadgen_leaves_no_script() {
-    let (dir, is_up) = (tempfile::tempdir().unwrap(), || TcpStream::connect("127.0.0.1:25771").is_ok());
+    let dir = tempfile::tempdir().unwrap();
+    let is_up = || TcpStream::connect("127.0.0.1:25771").is_ok();
     let script = r#"prepare = ['@timeout --foreground 200 "$PROGRAM" null --protocol zk --listen 127.0.0.1:25771']"#;
     fs::write(dir.path().join("s.toml"), format!("{SUITE}{script}")).unwrap();
     let args = "suite s.toml --results out --first-port 25770".split(' ');

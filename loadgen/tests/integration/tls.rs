@@ -21,7 +21,8 @@ fn spawn_tls_proxy(config: Arc<ServerConfig>, backend_address: String) -> String
     let address = listener.local_addr().expect("bound").to_string();
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            let (config, backend_address) = (config.clone(), backend_address.clone());
+            let config = config.clone();
+            let backend_address = backend_address.clone();
             thread::spawn(move || {
                 let backend = TcpStream::connect(backend_address).expect("the null server");
                 let session = ServerConnection::new(config).expect("a session");

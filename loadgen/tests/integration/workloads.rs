@@ -258,7 +258,8 @@ impl Condition {
         let metric = |name: &str| name.split('/').try_fold(result, |value, part| value.get(part))?.as_f64();
         match self {
             Within(name, min, max) => {
-                let (value, max) = (metric(name), max * f64::from(secs));
+                let value = metric(name);
+                let max = max * f64::from(secs);
                 (!value.is_some_and(|value| (*min..=max).contains(&value)))
                     .then(|| format!("{name} is {value:?}, not {min} to {max}"))
             }
@@ -301,7 +302,8 @@ enum CaseError {
 
 /// Splits `flags` into arguments and replaces placeholders such as RESTART with shell commands.
 fn expand_flags(cluster: &Cluster, flags: &str) -> Vec<String> {
-    let (program, dir) = (program().display().to_string(), cluster.dir.path().display());
+    let program = program().display().to_string();
+    let dir = cluster.dir.path().display();
     let expand = |word: &str| match word {
         "RESTART" => format!("{program} dev restart $LOADGEN_NODE --data {dir}"),
         "RESTART-ALL" => format!("for id in 1 2 3; do {program} dev restart $id --data {dir} & done; wait"),
@@ -329,7 +331,8 @@ fn restart_dead_nodes(cluster: &Cluster) {
 /// confirm that, the case is retried with new keys. A run without any response or watch event is retried with a longer duration.
 /// Any other error fails the case.
 fn run_case(case: &Case, cluster: &Cluster, consul: &str) -> anyhow::Result<()> {
-    let (mut errors, mut secs) = (Vec::new(), 1);
+    let mut errors = Vec::new();
+    let mut secs = 1;
     for attempt in 0..ATTEMPTS_MAX {
         cluster.await_ready(&[1, 2, 3]);
         let counters_before = leader_loss_counters(cluster);
@@ -406,7 +409,8 @@ fn each_listed_workload_has_a_case() {
 #[ignore = "slow: runs 70 workloads, and needs curl and jq"]
 fn each_workload_has_its_request_mix() {
     let filter = &std::env::var("QUORATE_CASE").unwrap_or_default();
-    let (cluster, consul) = (Cluster::start(), NullServer::start("consul"));
+    let cluster = Cluster::start();
+    let consul = NullServer::start("consul");
     let failures = Mutex::new(Vec::new());
     let check = |case: &Case| {
         let start = Instant::now();

@@ -47,7 +47,8 @@ impl Summary {
     fn decode_next(&self, input: &mut &[u8]) -> Option<Summary> {
         let revision = self.key.0 + take_varint(input)?;
         let order = SerialNumber(self.key.1.0.wrapping_add(take_varint(input)? as u32));
-        let (sub_revision, value_len_and_flags) = (take_varint(input)? as u32, take_varint(input)? as u32);
+        let sub_revision = take_varint(input)? as u32;
+        let value_len_and_flags = take_varint(input)? as u32;
         let value_crc = u32::from_le_bytes(input.split_off(..4)?.try_into().ok()?);
         Some(Summary { key: (revision, order, sub_revision), value_crc, value_len_and_flags })
     }
@@ -63,7 +64,8 @@ struct Run {
 
 impl Run {
     fn new(mut summaries: impl Iterator<Item = Summary>) -> Option<Run> {
-        let (first, mut bytes) = (summaries.next()?, Vec::new());
+        let first = summaries.next()?;
+        let mut bytes = Vec::new();
         let mut previous = first;
         summaries.for_each(|next| next.encode_after(&std::mem::replace(&mut previous, next), &mut bytes));
         Some(Run { first, offset: 0, bytes: bytes[..].into() })
@@ -129,7 +131,8 @@ impl Sorter {
             self.finish_run();
         }
         let mut run = self.runs.peek_mut()?;
-        let (first, mut input) = (run.0.first, &run.0.bytes[run.0.offset..]);
+        let first = run.0.first;
+        let mut input = &run.0.bytes[run.0.offset..];
         match first.decode_next(&mut input) {
             Some(next) => (run.0.offset, run.0.first) = (run.0.bytes.len() - input.len(), next),
             None => drop(PeekMut::pop(run)),
@@ -157,7 +160,8 @@ mod tests {
         for (stride, bytes_max, passes_max) in
             [(7_919, 120_000, 1), (7_919, 20_000, 10), (1, 20_000, 10), (COUNT - 1, 20_000, 10)]
         {
-            let (mut sorter, mut sorted) = (Sorter::new(bytes_max), Vec::new());
+            let mut sorter = Sorter::new(bytes_max);
+            let mut sorted = Vec::new();
             for _ in 0..passes_max {
                 for summary in (0..COUNT).map(|number| summary(number * stride % COUNT)) {
                     if sorter.covers(summary.key) {

@@ -63,7 +63,8 @@ fn the_checksum_detects_any_bit_flip() {
     let file = load_fixture(COMPACTED_TWICE_DB);
     let mut rng = Rng::new(12);
     for _ in 0..200 {
-        let (mut file, offset) = (file.clone(), rng.between(8192, file.len() as u64 - 1) as usize);
+        let mut file = file.clone();
+        let offset = rng.between(8192, file.len() as u64 - 1) as usize;
         file[offset] ^= 1 << rng.below(8);
         let result = Database::open(&file[..]).unwrap().verify_checksum();
         assert!(matches!(result, Err(Error::ChecksumMismatch)));

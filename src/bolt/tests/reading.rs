@@ -89,7 +89,9 @@ fn a_file_from_a_real_server_is_valid() {
 
 /// Decodes every record of a bucket, and encodes it again.
 fn reencode(name: &str, pairs: &[Pair]) -> Result<Vec<Pair>, InvalidRecord> {
-    let (mut auth, mut cluster, mut meta) = (Auth::default(), Cluster::default(), Meta::default());
+    let mut auth = Auth::default();
+    let mut cluster = Cluster::default();
+    let mut meta = Meta::default();
     let mut out = Vec::new();
     for (key, value) in pairs {
         match name {

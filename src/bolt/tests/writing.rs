@@ -92,22 +92,26 @@ fn sample_state(key_count: u64) -> Buckets {
     for n in 0..key_count {
         let main = if n < key_count / 2 { n + 2 } else { key_count / 2 + 2 };
         let revision = Revision { main, sub: n.saturating_sub(key_count / 2) };
-        let (name, value) = (format!("/state/{n:08}"), vec![b'a' + (n % 26) as u8; (n % 200) as usize]);
+        let name = format!("/state/{n:08}");
+        let value = vec![b'a' + (n % 26) as u8; (n % 200) as usize];
         let lease = if n % 3 == 0 { 77 } else { 0 };
-        let (create_revision, mod_revision) = (main, main);
+        let create_revision = main;
+        let mod_revision = main;
         let change = Change { key: name.as_bytes(), value: &value, version: 1, lease, ..Change::default() };
         add_change(revision, Change { create_revision, mod_revision, ..change });
     }
     let main = key_count / 2 + 3;
     for (sub, n) in (0..key_count).filter(|n| n % 5 == 0 || n % 7 == 0).enumerate() {
-        let (revision, name) = (Revision { main, sub: sub as u64 }, format!("/state/{n:08}"));
+        let revision = Revision { main, sub: sub as u64 };
+        let name = format!("/state/{n:08}");
         let change = Change { key: name.as_bytes(), ..Change::default() };
         let create_revision = (n + 2).min(key_count / 2 + 2);
         let update = Change { create_revision, mod_revision: main, version: 2, value: b"again", ..change };
         add_change(revision, if n % 7 == 0 { Change { is_deletion: true, ..change } } else { update });
     }
     let value = vec![b'l'; 1_400_000];
-    let (main, key) = (main + 1, b"/long");
+    let main = main + 1;
+    let key = b"/long";
     let large_put = Change { key, value: &value, version: 1, ..Change::default() };
     add_change(Revision { main, sub: 0 }, Change { create_revision: main, mod_revision: main, ..large_put });
 

@@ -21,7 +21,9 @@ fn truncate(text: &str) -> &str {
 
 pub fn services(catalog: &State, PageQuery { target, after, .. }: &PageQuery) -> Value {
     let target = target.to_ascii_lowercase();
-    let (mut rows, mut last_key, mut has_more) = (Vec::new(), after.clone(), false);
+    let mut rows = Vec::new();
+    let mut last_key = after.clone();
+    let mut has_more = false;
     loop {
         // An instance's key starts with its service's name and a zero byte, so appending `\x01` to the name skips to the next
         // service.
@@ -41,7 +43,9 @@ pub fn services(catalog: &State, PageQuery { target, after, .. }: &PageQuery) ->
 }
 
 fn service_row(catalog: &State, name: &str) -> Option<Value> {
-    let (mut instance_count, mut failing_count, mut display_name) = (0, 0, None);
+    let mut instance_count = 0;
+    let mut failing_count = 0;
+    let mut display_name = None;
     for (node, service) in catalog.instances(name).take(INSTANCES_COUNTED_MAX) {
         display_name.get_or_insert(service.name);
         instance_count += 1;
@@ -60,7 +64,9 @@ pub fn instances(catalog: &State, PageQuery { target, after, .. }: &PageQuery) -
     let name = std::str::from_utf8(target).ok()?;
     let prefix = key(&[name, ""]);
     let start_key = if after.is_empty() { Bound::Included(&prefix[..]) } else { Bound::Excluded(&after[..]) };
-    let (mut rows, mut last_key, mut has_more) = (Vec::new(), Vec::new(), false);
+    let mut rows = Vec::new();
+    let mut last_key = Vec::new();
+    let mut has_more = false;
     for (row_key, _) in catalog.table(TableId::Instances).ascend(start_key) {
         has_more = row_key.starts_with(&prefix) && rows.len() == ROWS_MAX;
         if has_more || !row_key.starts_with(&prefix) {
@@ -87,7 +93,8 @@ pub fn instances(catalog: &State, PageQuery { target, after, .. }: &PageQuery) -
 pub fn entries(catalog: &State, PageQuery { target, after, .. }: &PageQuery) -> Value {
     let start_key = if after.is_empty() { target.clone() } else { [after, &b"\0"[..]].concat() };
     let mut entries = catalog.entries(target, &start_key);
-    let (mut rows, mut last_key) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut last_key = Vec::new();
     for (key, entry) in entries.by_ref().take(ROWS_MAX) {
         rows.push(entry_row(&key, &entry));
         last_key = key;

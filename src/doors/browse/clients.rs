@@ -36,7 +36,8 @@ pub fn sessions(StateView { tree, .. }: &StateView, scan: &EphemeralScan) -> Val
 
 /// Lists leases, sorted by their number of keys.
 pub fn leases(keys: &kv::ReadView) -> Value {
-    let (mut top_leases, mut remaining_visits) = (TopN::default(), VISITS_MAX);
+    let mut top_leases = TopN::default();
+    let mut remaining_visits = VISITS_MAX;
     for (lease, ttl_s) in keys.leases() {
         let key_count = keys.lease_keys(lease).take(remaining_visits).count();
         top_leases.insert(key_count as u64, (lease, ttl_s));
@@ -75,7 +76,8 @@ pub fn locks(view: &StateView, scan: &EphemeralScan) -> Value {
 
 /// Finds etcd-style locks. Each contender creates the key `NAME/LEASE`, attached to that lease.
 fn key_lock_queues(keys: &kv::ReadView) -> LockQueues {
-    let (mut queues, mut remaining_visits) = (BTreeMap::new(), VISITS_MAX);
+    let mut queues = BTreeMap::new();
+    let mut remaining_visits = VISITS_MAX;
     for (lease, _) in keys.leases() {
         let suffix = format!("/{lease:x}");
         for key in keys.lease_keys(lease).take(remaining_visits) {
@@ -97,7 +99,8 @@ fn key_lock_queues(keys: &kv::ReadView) -> LockQueues {
 /// Lists the sessions or leases that hold or wait for the lock `target`, in order of arrival. `is_key_lock` selects a lock made
 /// of etcd keys instead of znodes.
 pub fn lock_queue(view: &StateView, PageQuery { target, .. }: &PageQuery, is_key_lock: bool) -> Value {
-    let (mut queue, mut remaining_visits) = (Vec::new(), VISITS_MAX);
+    let mut queue = Vec::new();
+    let mut remaining_visits = VISITS_MAX;
     if is_key_lock {
         let prefix = [target, &b"/"[..]].concat();
         let params = RangeParams { revision: view.keys.revision(), ..RangeParams::default() };

@@ -13,9 +13,10 @@ const VISITS_MAX: usize = 100_000;
 /// previous page did not cover.
 pub fn list(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> Value {
     let start_key = if after.is_empty() { target } else { after };
-    let (mut rows, mut next_key) = (Vec::new(), None);
-    let (mut remaining_visits, params) =
-        (VISITS_MAX, RangeParams { revision: keys.revision(), ..RangeParams::default() });
+    let mut rows = Vec::new();
+    let mut next_key = None;
+    let mut remaining_visits = VISITS_MAX;
+    let params = RangeParams { revision: keys.revision(), ..RangeParams::default() };
     let resume_key = keys.scan((start_key, b"\0"), &params, &mut remaining_visits, |record, _| {
         if rows.len() == ROWS_MAX || !record.key.starts_with(target) {
             next_key = Some(record.key.to_vec());
@@ -34,7 +35,8 @@ pub fn list(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> Val
 /// Returns one key with its value, at the current or the requested revision.
 pub fn get(keys: &ReadView, query: &PageQuery) -> Option<Value> {
     let revision = keys.resolve_revision(query.revision).ok()?;
-    let (mut result, params) = (None, RangeParams { revision, ..RangeParams::default() });
+    let mut result = None;
+    let params = RangeParams { revision, ..RangeParams::default() };
     keys.scan((&query.target, b""), &params, &mut 1, |record, _| {
         let mut row = record_row(record);
         row["value"] = value_json(record.value);
@@ -48,7 +50,9 @@ pub fn get(keys: &ReadView, query: &PageQuery) -> Option<Value> {
 /// number.
 pub fn history(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> Option<Value> {
     let cursor = if after.is_empty() { None } else { Some(std::str::from_utf8(after).ok()?.parse().ok()?) };
-    let (mut rows, mut last_change, mut has_more) = (Vec::new(), 0, false);
+    let mut rows = Vec::new();
+    let mut last_change = 0;
+    let mut has_more = false;
     keys.for_each_version(target, cursor, |change, revision, record| {
         has_more = rows.len() == ROWS_MAX;
         if has_more {

@@ -37,7 +37,8 @@ fn apply_catalog(machine: &mut Machine, write: impl FnOnce(&mut Vec<u8>)) {
 /// Applies a command on behalf of a session and returns the reply.
 fn apply_as(machine: &mut Machine, realm: RealmId, kind: u8, session: u64, payload: &[u8]) -> Vec<u8> {
     let envelope = Envelope { realm: realm as u8, kind, session, ..Envelope::default() };
-    let (command, mut effects) = (Command { envelope, payload }, Effects::new(true));
+    let command = Command { envelope, payload };
+    let mut effects = Effects::new(true);
     while machine.apply(&ApplyContext::default(), &command, true, &mut effects) != Ok(ApplyResult::Done) {}
     effects.reply
 }
@@ -64,7 +65,8 @@ fn observe(browser: &Browser, machine: &Machine) {
 
 /// Follows the cursors through all pages of the list `name`, and returns the value of `field` in each row.
 fn collect_rows(view: &StateView, name: &str, target: &str, field: &str) -> Vec<String> {
-    let (mut rows, mut after) = (Vec::new(), String::new());
+    let mut rows = Vec::new();
+    let mut after = String::new();
     loop {
         let page = view.render(name, &format!("at={target}&after={after}")).unwrap();
         let page_rows = page["rows"].as_array().unwrap();
@@ -84,7 +86,9 @@ fn pagination_visits_every_item_once() {
     }
     apply_catalog(&mut machine, |payload| {
         for index in 0..ROWS_MAX + 10 {
-            let (id, name, key) = (format!("{index:04}"), format!("Web-{:03}", index / 2), format!("a/{index:04}"));
+            let id = format!("{index:04}");
+            let name = format!("Web-{:03}", index / 2);
+            let key = format!("a/{index:04}");
             let service = records::Service { id: &id, name: &name, tags: "[]", ..Default::default() };
             CatalogOp::Service(Verb::Set, "n1", service).write(payload);
             CatalogOp::Key(Verb::Set, key.as_bytes(), Default::default()).write(payload);
@@ -138,7 +142,8 @@ fn rows<const N: usize>(page: &Value, names: [&str; N]) -> Vec<[String; N]> {
 
 #[test]
 fn sessions_leases_and_locks_are_listed_by_size_and_can_be_closed() {
-    let (mut machine, browser) = (new_machine(), Browser::default());
+    let mut machine = new_machine();
+    let browser = Browser::default();
     let mut open_session = || {
         let timeout = 9_000i32.to_be_bytes();
         let reply = apply_as(&mut machine, RealmId::Tree, kind::OPEN_SESSION, 0, &timeout);
@@ -195,7 +200,8 @@ fn sessions_leases_and_locks_are_listed_by_size_and_can_be_closed() {
 
 #[test]
 fn the_readable_history_of_a_key_is_paginated() {
-    let (mut machine, browser) = (Machine::new(), Browser::default());
+    let mut machine = Machine::new();
+    let browser = Browser::default();
     for value in (0..ROWS_MAX + 20).map(|index| index.to_string().into()) {
         apply_kv(&mut machine, Op::Put(Put { key: b"k".to_vec(), value, ..Put::default() }));
     }
@@ -224,7 +230,8 @@ fn the_readable_history_of_a_key_is_paginated() {
 /// No page shows a password hash or a token's secret, because anyone who reads these could impersonate their owner.
 #[test]
 fn passwords_and_tokens_are_never_shown() {
-    let (mut machine, browser) = (new_machine(), Browser::default());
+    let mut machine = new_machine();
+    let browser = Browser::default();
     let token = records::Grant { name: "SECRET-TOKEN", ..Default::default() };
     apply_catalog(&mut machine, |payload| CatalogOp::Grant(Verb::Cas, AclKind::Token, [7; 16], token).write(payload));
     let root = || b"root".to_vec();
@@ -244,7 +251,8 @@ fn passwords_and_tokens_are_never_shown() {
 
 #[test]
 fn a_page_shortens_the_checks_of_an_instance() {
-    let (mut machine, output) = (new_machine(), "x".repeat(1000));
+    let mut machine = new_machine();
+    let output = "x".repeat(1000);
     apply_catalog(&mut machine, |payload| {
         let service = records::Service { id: "web", name: "web", tags: "[]", ..Default::default() };
         CatalogOp::Service(Verb::Set, "n1", service).write(payload);

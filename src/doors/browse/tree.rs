@@ -30,7 +30,9 @@ pub fn node(tree: &ReadView, query: &PageQuery) -> Option<Value> {
 
 pub fn children(tree: &ReadView, query: &PageQuery) -> Option<Value> {
     tree.node(&query.target)?;
-    let (mut rows, mut last_name, mut has_more) = (Vec::new(), Vec::new(), false);
+    let mut rows = Vec::new();
+    let mut last_name = Vec::new();
+    let mut has_more = false;
     tree.children(&query.target, &query.after, |name, node| {
         has_more = rows.len() == ROWS_MAX;
         if !has_more {
@@ -59,7 +61,8 @@ fn kind_name(kind: NodeKind) -> String {
 /// Formats an ACL entry. For the `digest` scheme, omits the password hash, because it would allow offline password guessing.
 fn acl_entry_json(entry: AclEntry<'_>) -> Value {
     let to_text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
-    let (scheme, mut id) = (to_text(entry.scheme), to_text(entry.id));
+    let scheme = to_text(entry.scheme);
+    let mut id = to_text(entry.id);
     if scheme == "digest" {
         id.truncate(id.find(':').unwrap_or(id.len()));
     }

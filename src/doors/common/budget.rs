@@ -50,7 +50,8 @@ impl Charge {
     /// Raises this charge to `bytes` in total. Returns false, and changes nothing, if the budget has too little left.
     #[must_use]
     pub fn grow_to(&mut self, bytes: usize) -> bool {
-        let (Budget { limit_bytes, used_bytes }, extra_bytes) = (&self.budget, bytes.saturating_sub(self.bytes));
+        let Budget { limit_bytes, used_bytes } = &self.budget;
+        let extra_bytes = bytes.saturating_sub(self.bytes);
         let try_add = |used_bytes: usize| {
             let reserve = if bytes > SMALL_CHARGE_MAX && used_bytes > self.bytes { limit_bytes / 8 } else { 0 };
             Some(used_bytes + extra_bytes).filter(|sum| *sum <= limit_bytes - reserve)

@@ -119,8 +119,10 @@ impl MoverChannels {
 
     /// Refreshes the `AppliedState`, and wakes the mover after a relevant change. Called after each turn of the apply stage.
     pub fn observe(&self, node: &NodeState<'_>) {
-        let (kv, cluster_view) = (node.machine.kv(), node.cluster_view);
-        let (move_state, mut state) = (kv.move_state(), lock(&self.state));
+        let kv = node.machine.kv();
+        let cluster_view = node.cluster_view;
+        let move_state = kv.move_state();
+        let mut state = lock(&self.state);
         let leader_epoch = cluster_view.is_leader().then_some(cluster_view.epoch);
         let has_move_or_epoch_changed =
             state.move_state.version != move_state.version || state.leader_epoch != leader_epoch;

@@ -113,7 +113,8 @@ mod tests {
 
     #[test]
     fn buffered_output_is_sent_in_order_and_in_bounded_chunks() {
-        let (mut link, mut expected) = (Link::default(), Vec::new());
+        let mut link = Link::default();
+        let mut expected = Vec::new();
         for n in 0..1000 {
             let reply = vec![n as u8; n];
             link.out(Vec::new).append(&reply, None);

@@ -263,7 +263,8 @@ impl PendingRequests {
 
     /// Completes the read with this tag and returns its requester. Returns `None` if the read has already completed.
     pub fn complete_read(&mut self, tag: u64) -> Option<Requester> {
-        let (index, generation) = (tag as u32, (tag >> 32) as u32);
+        let index = tag as u32;
+        let generation = (tag >> 32) as u32;
         let slot = self.read_slots.get_mut(index as usize).filter(|entry| entry.generation == generation)?;
         let requester = slot.requester.take()?;
         slot.generation = slot.generation.wrapping_add(1);

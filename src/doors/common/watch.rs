@@ -225,7 +225,8 @@ impl Watches {
             end => self.ranges.insert(request.key, Some(end), watch),
         };
         watch_set.entries.insert(index, (watch_id, handle));
-        let (added_bytes, mut freed_bytes) = (self.watch_bytes(handle), 0);
+        let added_bytes = self.watch_bytes(handle);
+        let mut freed_bytes = 0;
         watch_set.size_bytes += added_bytes;
         // Free at least as many bytes as the new watch takes. Otherwise clients could add watches faster than the cleanup
         // removes the watches of closed connections.
@@ -351,7 +352,8 @@ impl Watches {
         token: u64,
         response: Option<&[u8]>,
     ) {
-        let (watch_id, is_revision_read) = (token & (REVISION_READ_BIT - 1), token & REVISION_READ_BIT != 0);
+        let watch_id = token & (REVISION_READ_BIT - 1);
+        let is_revision_read = token & REVISION_READ_BIT != 0;
         let watch_set = session.watch_set();
         watch_set.pending_history_reads -= u32::from(!is_revision_read);
         if let Some(handle) = watch_set.handle(watch_id) {
@@ -443,7 +445,8 @@ impl Watches {
                 let handles: Vec<Handle> = self.ranges.iter().map(|(handle, _)| handle).collect();
                 handles.into_iter().for_each(|handle| self.resync(handle, group.revision, sessions));
             } else {
-                let (hits, events) = (std::mem::take(&mut self.hits), std::mem::take(&mut self.events));
+                let hits = std::mem::take(&mut self.hits);
+                let events = std::mem::take(&mut self.events);
                 let mut has_budget = true;
                 for watch_hits in hits[self.sent_hit_count..].chunk_by(|a, b| a.handle == b.handle) {
                     has_budget = sessions.has_budget(0);
@@ -486,7 +489,8 @@ impl Watches {
             return; // The watch is already catching up.
         }
         watch.restart_at(revision.max(watch.next_revision), WatchState::CatchingUp);
-        let (conn, watch_id) = (watch.conn, watch.watch_id);
+        let conn = watch.conn;
+        let watch_id = watch.watch_id;
         sessions.with_session(conn, |session, cx| self.catch_up(session, cx, watch_id, handle));
     }
 
@@ -499,7 +503,8 @@ impl Watches {
         self.events.clear();
         let mut rest = group.bytes;
         while let Some((event, previous)) = Record::decode_event(&mut rest) {
-            let (first_hit, hits) = (self.hits.len(), &mut self.hits);
+            let first_hit = self.hits.len();
+            let hits = &mut self.hits;
             self.ranges.find(event.key, |handle, watch| {
                 if watch.accepts(group.revision) {
                     hits.push(Hit { conn: watch.conn, handle, offsets: [0; 3], is_deletion: false });

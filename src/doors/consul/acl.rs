@@ -194,7 +194,8 @@ pub fn resolve_links(state: &State, kind: AclKind, object: &JsonObject, name: &s
     let empty_object = Map::new();
     for link in schema::list(object, name) {
         let text = |name| schema::text(link.as_object().unwrap_or(&empty_object), name).map_err(server_error);
-        let (id, name) = (text("ID")?, text("Name")?);
+        let id = text("ID")?;
+        let name = text("Name")?;
         let linked_id = match id {
             "" => state.grant_id_by_name(kind, name),
             id => parse_uuid(id).filter(|id| state.grant(kind, id).is_some()),

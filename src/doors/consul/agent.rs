@@ -69,7 +69,8 @@ fn put_member(out: &mut Vec<u8>, context: &Context<'_>, member: &Member, state: 
     object.text("Addr", node.address);
     object.number("Port", port.into());
     let mut tags = ObjectWriter::begin(object.field("Tags"));
-    let (build, port) = (format!("{VERSION}:"), port.to_string());
+    let build = format!("{VERSION}:");
+    let port = port.to_string();
     tags.texts(&[("acls", "0"), ("build", &build), ("dc", context.datacenter())]);
     tags.texts(&[("id", registered_node.map_or(&*id, |node| node.id)), ("port", &port), ("raft_vsn", "3")]);
     tags.texts(&[("role", "consul"), ("segment", ""), ("vsn", "2"), ("vsn_max", "3"), ("vsn_min", "2")]);

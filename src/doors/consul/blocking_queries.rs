@@ -56,7 +56,8 @@ fn range_key(notification: &Notification<'_>) -> Vec<u8> {
 impl BlockingQueries {
     /// Parks a connection until a change matches one of the encoded notifications. Returns the id of its group.
     pub fn join(&mut self, request: Request, notifications: &[u8], conn: ConnId) -> u32 {
-        let (group_key, seen_index) = (request.group_key(), request.index);
+        let group_key = request.group_key();
+        let seen_index = request.index;
         let size_bytes = request.memory_bytes() + group_key.capacity() + 2 * notifications.len();
         let group_id = *self.group_ids_by_key.entry(group_key).or_insert_with(|| {
             self.last_group_id = self.last_group_id.wrapping_add(1);
@@ -116,7 +117,8 @@ impl BlockingQueries {
                 self.wake_all();
                 return true;
             }
-            let (key, woken_groups) = (range_key(&notification), &mut self.woken_groups);
+            let key = range_key(&notification);
+            let woken_groups = &mut self.woken_groups;
             if let Notification::Tree(_) = notification {
                 // A change to a whole prefix also wakes all queries for keys under that prefix.
                 for (handle, group_id) in self.notifications.iter() {

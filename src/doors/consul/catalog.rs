@@ -282,7 +282,9 @@ impl CheckParts {
 
     pub fn record<'a>(&'a self, object: &'a JsonObject) -> Result<Check<'a>, ApiError> {
         let text = |name| schema::text(object, name).map_err(decode_error);
-        let (id, name, status) = (text("CheckID")?, text("Name")?, text("Status")?);
+        let id = text("CheckID")?;
+        let name = text("Name")?;
+        let status = text("Status")?;
         Ok(Check {
             id: if id.is_empty() { name } else { id },
             status: if status.is_empty() { "critical" } else { status },
@@ -299,7 +301,9 @@ impl CheckParts {
 pub fn deregister(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
     let object = decode(&request.body)?;
     let text = |name| schema::text(&object, name).map_err(decode_error);
-    let (node, service, check) = (text("Node")?, text("ServiceID")?, text("CheckID")?);
+    let node = text("Node")?;
+    let service = text("ServiceID")?;
+    let check = text("CheckID")?;
     if node.is_empty() {
         return Err(server_error("Must provide node"));
     }

@@ -152,7 +152,9 @@ pub struct BindingRule<'a> {
 
 impl<'a> BindingRule<'a> {
     pub fn new(rule: &'a JsonObject) -> Result<BindingRule<'a>, String> {
-        let (selector, kind, name) = (text(rule, "Selector")?, text(rule, "BindType")?, text(rule, "BindName")?);
+        let selector = text(rule, "Selector")?;
+        let kind = text(rule, "BindType")?;
+        let name = text(rule, "BindName")?;
         let selector = (!selector.is_empty()).then(|| Filter::new(selector, SELECTOR_FIELDS)).transpose();
         let selector = selector.map_err(|error| format!("Selector is invalid: {error}"))?;
         match kind {

@@ -140,7 +140,8 @@ impl Datacenters {
         let mut remotes = Vec::<RemoteDatacenter>::new();
         for entry in entries {
             let (datacenter, address) = entry.split_once('=').ok_or_else(|| ParseError::Entry(entry.clone()))?;
-            let (name, https_address) = (parse_name(datacenter)?, address.strip_prefix("https://"));
+            let name = parse_name(datacenter)?;
+            let https_address = address.strip_prefix("https://");
             let (host, port) = match https_address {
                 Some(address) => host_and_port(address, 8501)?,
                 None => host_and_port(address.trim_start_matches("http://"), 8500)?,
@@ -189,8 +190,8 @@ impl Datacenters {
     pub fn start(&self, calls: CallPlan, token: &str, client_ip: IpAddr, now: Nanos) -> CallHandle {
         let handle = CallHandle { response: Arc::default(), started_at: now };
         let accounts = [token, &client_ip.to_canonical().to_string()].map(|name| hash64(name.as_bytes()));
-        let (request_bytes, mut request_charge) =
-            (calls.queue.iter().map(|call| call.bytes.len()).sum::<usize>(), self.budget.charge());
+        let request_bytes = calls.queue.iter().map(|call| call.bytes.len()).sum::<usize>();
+        let mut request_charge = self.budget.charge();
         if let Some((probe, _slot)) = self.probe.zip(self.slots.try_acquire(accounts))
             && request_charge.grow_to(RAW_MEMORY_FACTOR * request_bytes)
         {
@@ -266,7 +267,8 @@ impl CallRunner {
         let mut headers = Vec::new();
         response.headers().put_end_to_end(&mut headers, &[]);
         let json = self.calls.validator.and_then(|_| serde_json::from_slice(&response.body).ok()).unwrap_or_default();
-        let (status, body) = (response.status, response.body.into_owned());
+        let status = response.status;
+        let body = response.body.into_owned();
         Some(RemoteResponse { status, headers, body, json, _charge: self.charge.take() })
     }
 }

@@ -77,8 +77,9 @@ impl CheckDefinition {
             let value = schema::get(object, name);
             parse_duration(value).map(|duration| duration.0).ok_or_else(|| format!("time: invalid duration {value}"))
         };
-        let (interval, timeout, ttl) =
-            (read_duration_ns("Interval")?, read_duration_ns("Timeout")?, read_duration_ns("TTL")?);
+        let interval = read_duration_ns("Interval")?;
+        let timeout = read_duration_ns("Timeout")?;
+        let ttl = read_duration_ns("TTL")?;
         let probe = PROBE_FIELDS.iter().find(|(name, _)| is_set(schema::get(object, name)));
         let is_alias = ["AliasNode", "AliasService"].iter().any(|name| is_set(schema::get(object, name)));
         let read_number = |name| schema::get(object, name).as_u64().unwrap_or(0);

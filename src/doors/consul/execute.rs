@@ -73,7 +73,8 @@ pub fn execute(
     let failover_count =
         calls.as_ref().map_or(request.number_param("failovers")?.unwrap_or(0), |calls| calls.queue.len() as u64);
 
-    let (mut head, mut tail) = (b"{\"Service\":".to_vec(), b"],\"DNS\":{\"TTL\":".to_vec());
+    let mut head = b"{\"Service\":".to_vec();
+    let mut tail = b"],\"DNS\":{\"TTL\":".to_vec();
     put_text(&mut head, prepared_query.service());
     head.extend_from_slice(b",\"Nodes\":[");
     put_text(&mut tail, prepared_query.ttl());

@@ -116,7 +116,9 @@ pub fn limit_checks<'a>(
     checks: impl Iterator<Item = Check<'a>>,
 ) -> impl Iterator<Item = Check<'a>> {
     let repeated_bytes = node.len() + service.id.len() + service.name.len() + service.tags.len();
-    let (mut total_bytes, mut has_warning, mut has_critical) = (0, false, false);
+    let mut total_bytes = 0;
+    let mut has_warning = false;
+    let mut has_critical = false;
     checks.filter(move |check| {
         total_bytes += repeated_bytes + check.id.len() + check.status.len() + check.output.len() + check.body.len();
         let is_first_of_status = match check.status {

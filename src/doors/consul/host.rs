@@ -115,7 +115,8 @@ impl Context<'_> {
 
     fn host_for_ip(&self, ip: IpAddr, state: &State) -> Host {
         if self.is_local_ip(ip) {
-            let (name, address) = (self.local_name(), self.local_address());
+            let name = self.local_name();
+            let address = self.local_address();
             return Host { name, address, new_node_body: None, is_local: true };
         }
         let address = ip.to_canonical().to_string();
@@ -207,7 +208,8 @@ pub fn has_left(state: &State, name: &str) -> bool {
 /// Builds the JSON fields of the node record for a server or an agent.
 pub fn node_body(datacenter: &str, address: &str, meta: &JsonObject) -> String {
     let family = if address.contains(':') { "ipv6" } else { "ipv4" };
-    let (mut meta, address) = (meta.clone(), Value::from(address));
+    let mut meta = meta.clone();
+    let address = Value::from(address);
     meta.insert("consul-network-segment".into(), "".into());
     format!(
         r#""Datacenter":"{datacenter}","TaggedAddresses":{{"lan":{address},"lan_{family}":{address},"wan":{address},"wan_{family}":{address}}},"Meta":{}"#,
@@ -219,7 +221,8 @@ pub fn node_body(datacenter: &str, address: &str, meta: &JsonObject) -> String {
 pub fn with_local_node<T>(context: &Context<'_>, f: impl FnOnce(Node<'_>) -> T) -> T {
     let Context { config, cluster_view, .. } = context;
     let id = config.node_id.clone().unwrap_or_else(|| member_uuid(cluster_view.cluster, cluster_view.node_id));
-    let (name, address) = (context.local_name(), context.local_address());
+    let name = context.local_name();
+    let address = context.local_address();
     let body = node_body(context.datacenter(), &address, &config.node_meta);
     f(Node { name: &name, id: &id, address: &address, body: &body, ..Node::default() })
 }
@@ -261,7 +264,8 @@ mod tests {
 
     #[test]
     fn addresses_map_to_distinct_hosts_unless_configured_as_one() {
-        let (cluster_view, state) = (ClusterView { node_id: NodeId(1), ..ClusterView::default() }, State::default());
+        let cluster_view = ClusterView { node_id: NodeId(1), ..ClusterView::default() };
+        let state = State::default();
         let name = |config: &Config, ip: &str| {
             Context::new(config, &cluster_view).host_for_ip(ip.parse().unwrap(), &state).name
         };

@@ -128,7 +128,8 @@ pub fn identity_rules(object: &JsonObject, owner: &str, datacenter: &str) -> Res
         bindings.push((SERVICE_TEMPLATE, name, schema::string_list(identity, "Datacenters")?.unwrap_or_default()));
     }
     for identity in entries("NodeIdentities") {
-        let (name, node_datacenter) = (schema::text(identity, "NodeName")?, schema::text(identity, "Datacenter")?);
+        let name = schema::text(identity, "NodeName")?;
+        let node_datacenter = schema::text(identity, "Datacenter")?;
         require_field("Node", "node name", name)?;
         require_field("Node", "datacenter", node_datacenter)?;
         if !is_valid_identity(name) {

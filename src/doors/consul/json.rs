@@ -133,7 +133,9 @@ pub fn put_value(out: &mut Vec<u8>, value: &Value) {
 /// Estimates how many bytes of memory `json` needs once parsed, excluding the contents of strings. The result can be a hundred
 /// times the input length.
 pub fn parsed_size(json: &[u8]) -> usize {
-    let (mut size, mut in_string, mut is_escaped) = (0, false, false);
+    let mut size = 0;
+    let mut in_string = false;
+    let mut is_escaped = false;
     for &byte in json {
         match byte {
             _ if is_escaped => is_escaped = false,
@@ -232,7 +234,8 @@ mod tests {
         let json = br#"[{"A":"x,{\"}","B":[],"C":{}}]"#;
         let pretty = "[\n    {\n        \"A\": \"x,{\\\"}\",\n        \"B\": [],\n        \"C\": {}\n    }\n]\n";
         for split in 0..json.len() {
-            let (mut indenter, mut out) = (Indenter::default(), Vec::new());
+            let mut indenter = Indenter::default();
+            let mut out = Vec::new();
             indenter.put(&json[..split], false, &mut out);
             indenter.put(&json[split..], true, &mut out);
             assert_eq!(String::from_utf8(out).unwrap(), pretty, "split at {split}");

@@ -102,7 +102,8 @@ fn list_changes(request: &Request, context: &Context<'_>, state: &State, reply: 
     for param in ["after", "limit"] {
         request.check_exclusive(&["since", param])?; // Paging could skip changes that share the last row's index.
     }
-    let (prefix, since) = (request.key(), request.number_param("since")?.unwrap_or(0));
+    let prefix = request.key();
+    let since = request.number_param("since")?.unwrap_or(0);
     if since > 0 && since < state.reaped_index() {
         let text = format!(
             "deletions up to index {} are no longer kept: read all keys again, and continue from that response's index",

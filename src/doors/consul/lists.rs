@@ -103,7 +103,8 @@ impl RowWriter<'_> {
 
     /// Tests a row against the filter without adding it.
     pub fn accepts(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> bool {
-        let (length, row_count) = (self.out.len(), *self.row_count);
+        let length = self.out.len();
+        let row_count = *self.row_count;
         if self.filter.is_some() {
             self.put(None, write);
             self.out.truncate(length);
@@ -180,7 +181,9 @@ impl Reply {
             cursor.next_key.clone_from((&source.prefix).max(&source.start_key));
             body.extend_from_slice(head);
         }
-        let (mut remaining_rows, mut key, start_bytes) = (ROWS_PER_TURN, Vec::new(), body.len() + cursor.matched_bytes);
+        let mut remaining_rows = ROWS_PER_TURN;
+        let mut key = Vec::new();
+        let start_bytes = body.len() + cursor.matched_bytes;
         let limit = source.limit.unwrap_or(u64::MAX);
         while let Some(SortedRow { key: row_key, record, .. }) = cursor.sorted_rows.get_mut(cursor.sorted_position)
             && cursor.row_count < limit
@@ -193,7 +196,8 @@ impl Reply {
             }
             remaining_rows -= 1;
             cursor.sorted_position += 1;
-            let (row_key, record) = (std::mem::take(row_key), record.take());
+            let row_key = std::mem::take(row_key);
+            let record = record.take();
             let record = record.as_deref().or_else(|| source.table.get(&row_key));
             record.map(|record| cursor.add(body, &row_key, record, &mut render));
         }
@@ -280,7 +284,8 @@ impl Reply {
         if *is_scan_complete {
             return Some((*max_index, *has_visible_record));
         }
-        let (start_key, mut key) = (next_key.as_slice().max(&source.prefix).to_vec(), Vec::new());
+        let start_key = next_key.as_slice().max(&source.prefix).to_vec();
+        let mut key = Vec::new();
         for (index, (table_key, record)) in source.table.ascend(Bound::Included(&start_key)).enumerate() {
             if !table_key.starts_with(&source.prefix) {
                 break;

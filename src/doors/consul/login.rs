@@ -32,7 +32,9 @@ pub fn login(request: &Request, context: &Context<'_>, state: &State, ops: &mut 
         .and_then(|verifier| verifier.verify(bearer_token, now_ms))
         .map_err(server_error)?;
 
-    let (mut services, mut nodes, mut roles) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    let mut services = BTreeSet::new();
+    let mut nodes = BTreeSet::new();
+    let mut roles = BTreeSet::new();
     for (_, rule) in grants_of_method(state, AclKind::BindingRule, name) {
         let rule = parse_fields(rule.body);
         // Skip rules that this server cannot evaluate. A restored snapshot may contain them.

@@ -33,7 +33,8 @@ fn lock(usage: &Mutex<Usage>) -> MutexGuard<'_, Usage> {
 
 impl<const SLOTS: usize> SlotPool<SLOTS> {
     pub fn try_acquire(&self, accounts: [u64; 2]) -> Option<Slot> {
-        let (mut usage, size) = (lock(&self.usage), self.limit.unwrap_or(SLOTS).min(SLOTS));
+        let mut usage = lock(&self.usage);
+        let size = self.limit.unwrap_or(SLOTS).min(SLOTS);
         let held_slot_count: usize =
             usage.counts.iter().zip(&accounts).filter_map(|(counts, account)| counts.get(account)).sum();
         let reserve = if held_slot_count == 0 { 0 } else { size / 8 };

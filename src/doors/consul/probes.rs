@@ -190,7 +190,8 @@ impl Maintainer {
             && (state.topic_index(Topic::Probes) != scanned_index || scanned_at.plus(FULL_SCAN_INTERVAL) <= now)
         {
             self.last_scan = (state.topic_index(Topic::Probes), now);
-            let (state, applied_writes) = (state.clone(), self.completed_writes_at_read);
+            let state = state.clone();
+            let applied_writes = self.completed_writes_at_read;
             self.scan = Some(Scan { state, applied_writes, start_key: Key::new(), assigned_keys: BTreeSet::new() });
         }
         let change_index = state.topic_index(Topic::Checks).max(state.topic_index(Topic::Services));
@@ -239,7 +240,8 @@ impl Maintainer {
     fn continue_scan(&mut self, now: Nanos, config: &Config) {
         let Some(mut scan) = self.scan.take() else { return };
         let state = scan.state.clone();
-        let (servers, mut scanned_check_count) = (state.servers(), 0);
+        let servers = state.servers();
+        let mut scanned_check_count = 0;
         let start_key = std::mem::take(&mut scan.start_key);
         for (key, check) in state.checks_after(&start_key).take(CHECKS_PER_TURN) {
             scanned_check_count += 1;
@@ -314,7 +316,8 @@ impl Maintainer {
             let Some((_, key)) = self.probe_queue.pop_first() else { return };
             let Some(tracker) = self.trackers.get_mut(&key) else { continue };
             self.probe_count += 1;
-            let (number, inbox) = (self.probe_count, config.probe_results.clone());
+            let number = self.probe_count;
+            let inbox = config.probe_results.clone();
             let is_local = self.is_on_loopback || split_key(&key).0.eq_ignore_ascii_case(&self.local_name);
             let policy =
                 AddressPolicy { allows_all: tracker.plan.is_local && is_local, nets: config.probe_networks.clone() };

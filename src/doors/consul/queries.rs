@@ -101,7 +101,8 @@ fn put(
 /// Validates a query's definition and appends the operation that stores it.
 pub fn put_definition(object: &JsonObject, verb: Verb, id: &Id, ops: &mut Ops) -> Result<(), ApiError> {
     let text = |name| schema::text(object, name).map_err(decode_error);
-    let (name, session) = (text("Name")?, text("Session")?);
+    let name = text("Name")?;
+    let session = text("Session")?;
     let body = schema::normalize(schema::QUERY, object).map_err(decode_error)?;
     let mut fields = parse_fields(&body);
     let is_template = fields["Template"]["Type"] != "";
@@ -123,7 +124,8 @@ pub fn put_definition(object: &JsonObject, verb: Verb, id: &Id, ops: &mut Ops) -
 }
 
 fn validate(fields: &JsonObject, is_unbound: bool) -> Result<(), String> {
-    let (service, ttl) = (&fields["Service"], fields["DNS"]["TTL"].as_str().unwrap_or_default());
+    let service = &fields["Service"];
+    let ttl = fields["DNS"]["TTL"].as_str().unwrap_or_default();
     let failover = &service["Failover"];
     let is_non_empty = |name: &str| failover[name].as_array().is_some_and(|items| !items.is_empty());
     let nearest_count = failover["NearestN"].as_i64().unwrap_or(0);

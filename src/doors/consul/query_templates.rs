@@ -42,7 +42,8 @@ impl<'a> TemplateScope<'a> {
     }
 
     fn render(&self, text: &str) -> Result<String, String> {
-        let (mut out, mut rest) = (String::new(), text);
+        let mut out = String::new();
+        let mut rest = text;
         while let Some((before, after)) = rest.split_once("${") {
             if let Some(before) = before.strip_suffix('$') {
                 out.push_str(before);

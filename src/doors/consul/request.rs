@@ -119,7 +119,8 @@ fn clean_path(path: &[u8]) -> Vec<u8> {
 }
 
 fn split_query(query: &str) -> Vec<[u32; 3]> {
-    let (mut params, mut start) = (Vec::new(), 0);
+    let mut params = Vec::new();
+    let mut start = 0;
     while start < query.len() {
         let length = query[start..].find('&').unwrap_or(query.len() - start);
         let part = &query[start..start + length];
@@ -168,7 +169,8 @@ pub fn is_cross_site(headers: Headers<'_, '_>) -> bool {
         let port = host.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
         port.map_or(host, |(host, _)| host).to_ascii_lowercase()
     };
-    let (host, origin) = (header_host("host"), header_host("origin"));
+    let host = header_host("host");
+    let origin = header_host("origin");
     let is_literal_host = host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     let is_browser = !origin.is_empty() || headers.get("user-agent").starts_with(b"Mozilla/");
     is_browser && (!is_literal_host || !origin.is_empty() && origin != host)
@@ -211,7 +213,8 @@ impl Request {
         let accepts_gzip = accepts_gzip(http.headers);
         check_enterprise(&route, query, http.headers)?;
         let accepts_text = http.headers.get("accept").starts_with(b"text/plain");
-        let (query, body) = (query.to_owned(), http.body.into_owned());
+        let query = query.to_owned();
+        let body = http.body.into_owned();
         let mut request = Request {
             route,
             needs_state: false,

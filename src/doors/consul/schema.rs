@@ -375,7 +375,8 @@ pub fn format_duration(Nanos(nanos): Nanos) -> String {
         1_000..1_000_000 => format_fraction(1_000, "µs"),
         1_000_000..1_000_000_000 => format_fraction(1_000_000, "ms"),
         _ => {
-            let (minutes, rest) = (nanos / 60_000_000_000, nanos % 60_000_000_000);
+            let minutes = nanos / 60_000_000_000;
+            let rest = nanos % 60_000_000_000;
             let seconds = format!("{}s", rest as f64 / 1e9);
             match (minutes / 60, minutes % 60) {
                 (0, 0) => seconds,

@@ -33,7 +33,9 @@ pub fn create(request: &Request, context: &Context<'_>, state: &State, ops: &mut
 /// Validates a session's definition, and calls `f` with the catalog record of such a session on the node named `node`.
 pub fn with_session<T>(object: &JsonObject, node: &str, f: impl FnOnce(Session<'_>) -> T) -> Result<T, ApiError> {
     let text = |name| schema::text(object, name).map_err(decode_error);
-    let (name, ttl, behavior) = (text("Name")?, text("TTL")?, text("Behavior")?);
+    let name = text("Name")?;
+    let ttl = text("TTL")?;
+    let behavior = text("Behavior")?;
     let delay_ns = parse_lock_delay(schema::get(object, "LockDelay")).map_err(decode_error)?;
     let lifetime = parse_ttl(ttl)?;
     let behavior = if behavior.is_empty() { "release" } else { behavior };
@@ -51,7 +53,8 @@ pub fn with_session<T>(object: &JsonObject, node: &str, f: impl FnOnce(Session<'
     put_value(fields.field("NodeChecks"), &checks.node_checks.into());
     put_value(fields.field("ServiceChecks"), &checks.service_checks);
     let body = std::str::from_utf8(&body[1..]).expect("JSON is text");
-    let (lock_delay, delete_keys) = (delay_ns.min(LOCK_DELAY_MAX), u64::from(behavior == "delete"));
+    let lock_delay = delay_ns.min(LOCK_DELAY_MAX);
+    let delete_keys = u64::from(behavior == "delete");
     // As in Consul, a session lives for twice its TTL. Clients rely on the extra time.
     let ttl = 2 * lifetime.0;
     Ok(f(Session { node, ttl, lock_delay, delete_keys, checks: &checks.ids, body, ..Session::default() }))

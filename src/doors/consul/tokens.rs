@@ -26,7 +26,8 @@ pub fn put_token(request: &Request, context: &Context<'_>, state: &State, ops: &
     }
     let (fields, id) = parse_request(request, AclKind::Token)?;
     let text = |name| schema::text(&fields, name).map_err(server_error);
-    let (accessor, secret) = (text("AccessorID")?, text("SecretID")?);
+    let accessor = text("AccessorID")?;
+    let secret = text("SecretID")?;
     let not_found = |id| server_error(format!("Cannot find token {:?}", format_uuid(&id)));
     let old_token = id.map(|id| state.grant(AclKind::Token, &id).ok_or_else(|| not_found(id))).transpose()?;
     let policies = resolve_links(state, AclKind::Policy, &fields, "Policies")?;
@@ -127,7 +128,8 @@ fn push_bootstrap(last_index: u64, secret: &str, description: &str, ops: &mut Op
 
 /// Creates the first management token. The request succeeds only once, unless the operator configures the reset index.
 pub fn bootstrap(_: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    let (last_index, reset_index) = (state.topic_index(Topic::Bootstrap), context.config.bootstrap_reset_index);
+    let last_index = state.topic_index(Topic::Bootstrap);
+    let reset_index = context.config.bootstrap_reset_index;
     if last_index > 0 && reset_index > 0 && last_index != reset_index {
         let text = format!("Invalid bootstrap reset index (specified {reset_index}, reset index: {last_index})");
         return Err(server_error(text));

@@ -66,7 +66,8 @@ fn parse_ops(request: &Request, context: &Context<'_>, ops: &mut Ops) -> Result<
         let text = format!("Transaction contains too many operations ({} > {OPS_MAX})", items.len());
         return Err(ApiError::new(413, text));
     }
-    let (mut is_read_only, mut failures) = (true, Vec::new());
+    let mut is_read_only = true;
+    let mut failures = Vec::new();
     for (index, item) in items.iter().enumerate() {
         let object = item.as_object().ok_or_else(|| parse_error("json: an operation is not an object".into()))?;
         let kinds = ["KV", "Node", "Service", "Check"];
@@ -118,7 +119,8 @@ fn parse_key_op(verb: Verb, fields: &JsonObject, ops: &mut Ops) -> ParsedOp {
         return Ok(Err(format!("invalid session {session:?}")));
     }
     let read_number = |name| schema::get(fields, name).as_u64().unwrap_or(0);
-    let (flags, modify) = (read_number("Flags"), read_number("Index"));
+    let flags = read_number("Flags");
+    let modify = read_number("Index");
     let entry = Entry { flags, modify, session: session_id, value: &value, ..Entry::default() };
     ops.push(&Op::Key(verb, key.as_bytes(), entry));
     Ok(Ok(()))
@@ -137,7 +139,9 @@ fn parse_node_op(verb: Verb, fields: &JsonObject, datacenter: &str, ops: &mut Op
         node.insert("Datacenter".into(), datacenter.into());
     }
     let text = |name| schema::text(&node, name).map_err(parse_error);
-    let (name, id, address) = (text("Node")?, text("ID")?, text("Address")?);
+    let name = text("Node")?;
+    let id = text("ID")?;
+    let address = text("Address")?;
     let body = schema::node_body(&node).map_err(parse_error)?;
     ops.push(&Op::Node(verb, Node { modify, name, id, address, body: &body, ..Node::default() }));
     Ok(Ok(()))
@@ -203,10 +207,12 @@ pub fn run_read_only(request: &Request, context: &Context<'_>, state: &State, re
         parse_ops(request, context, &mut ops)?;
         reply.add_header("X-Consul-Knownleader", "true");
         reply.add_header("X-Consul-Lastcontact", "0");
-        let (mut fields, mut failures) = (FieldReader(&ops.payload), Vec::new());
+        let mut fields = FieldReader(&ops.payload);
+        let mut failures = Vec::new();
         for (index, op) in (0..).zip(std::iter::from_fn(|| Op::take(&mut fields))) {
             // A separate view frees the evicted leaf of each operation.
-            let (authorizer, view) = (&context.authorizer, state.should_pause().then(|| state.view()));
+            let authorizer = &context.authorizer;
+            let view = state.should_pause().then(|| state.view());
             let state = view.as_ref().unwrap_or(state);
             let result = state.authorize(authorizer, &op).and_then(|()| execute_read(state, authorizer, &op, |_| {}));
             failures.extend(result.err().map(|error| (index, error)));
@@ -235,7 +241,9 @@ fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> 
         *row_count += 1;
         put_result(body, result);
     };
-    let (mut fields, len_max, mut visits) = (FieldReader(&ops[*op_offset..]), body.len() + BYTES_PER_TURN, 0);
+    let mut fields = FieldReader(&ops[*op_offset..]);
+    let len_max = body.len() + BYTES_PER_TURN;
+    let mut visits = 0;
     while let Some(op) = Op::take(&mut fields) {
         if body.len() >= len_max || state.should_pause() {
             return Progress::Continue;

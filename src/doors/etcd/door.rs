@@ -36,8 +36,8 @@ impl Door for Etcd {
         remote_addr: SocketAddr,
         identity: Option<&Identity>,
     ) -> Session {
-        let (connection_count, connections_max) =
-            (self.connection_counts.increment(remote_addr.ip()), self.config.per_address_max);
+        let connection_count = self.connection_counts.increment(remote_addr.ip());
+        let connections_max = self.config.per_address_max;
         if connections_max > 0 && connection_count > connections_max {
             self.metrics.limits.connections_rejected.add(1);
             cx.close("too many connections from this address");

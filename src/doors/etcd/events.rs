@@ -36,7 +36,8 @@ impl Session {
         if self.conn().http1.is_some() {
             return self.on_http1(door, cx, bytes);
         }
-        let (mut rest, mut has_window_update) = (bytes, false);
+        let mut rest = bytes;
+        let mut has_window_update = false;
         let stop_reason = loop {
             if self.conn().awaits_permit(cx) {
                 break StopReason::NoPermits;
@@ -172,10 +173,13 @@ impl Session {
     /// Fails the calls that have passed their deadline. If the node has had no leader for too long, also fails the calls that
     /// require a leader. Retries a queued hash.
     fn expire_calls(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
-        let (now, conn) = (cx.now, self.conn());
+        let now = cx.now;
+        let conn = self.conn();
         let is_leader_lost = now.since(conn.leaderless_since) >= NO_LEADER_TIMEOUT && !cx.is_serving;
         let mut next_deadline = Nanos::MAX;
-        let (mut expired_calls, mut call_count, mut queued_hash) = (Vec::new(), 0, None);
+        let mut expired_calls = Vec::new();
+        let mut call_count = 0;
+        let mut queued_hash = None;
         for (stream, call) in conn.server.calls_mut() {
             call_count += 1;
             if call.deadline <= now && call.has_client_deadline {

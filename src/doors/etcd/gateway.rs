@@ -35,7 +35,8 @@ fn not_found() -> Route {
 
 /// Renders the fields of etcd's `/debug/vars` page that apply to this server.
 fn debug_vars(cx: &Cx<'_>) -> String {
-    let (cluster_view, header) = (cx.cluster_view(), Header::new(cx.cluster_view()));
+    let cluster_view = cx.cluster_view();
+    let header = Header::new(cx.cluster_view());
     let state = if cluster_view.leader == Some(cluster_view.node_id) { "StateLeader" } else { "StateFollower" };
     let leader = cluster_view.leader.map_or(0, |leader| member_id(header.cluster, leader.0));
     let status = json!({

@@ -249,7 +249,8 @@ mod tests {
             ("ES256", include_str!("tests/ec.pem"), include_str!("tests/ec.pub.pem")),
             ("EdDSA", include_str!("tests/ed.pem"), include_str!("tests/ed.pub.pem")),
         ] {
-            let (private_pem, public_pem) = (Some(private_pem.as_bytes()), Some(public_pem.as_bytes()));
+            let private_pem = Some(private_pem.as_bytes());
+            let public_pem = Some(public_pem.as_bytes());
             let options = format!("jwt,sign-method={method},pub-key=f");
             let signer = new_jwt(&format!("{options},priv-key=f"), public_pem, private_pem, || 1000 * NOW_S);
             let verifier = new_jwt(&options, public_pem, None, || 1000 * NOW_S);

@@ -100,7 +100,9 @@ impl Session {
             call.is_half_closed |= end_stream;
             return;
         }
-        let (method, is_stream, accepts_gzip) = (call.method, call.method.is_bidi_stream(), call.accepts_gzip);
+        let method = call.method;
+        let is_stream = call.method.is_bidi_stream();
+        let accepts_gzip = call.accepts_gzip;
         if !matches!(call.phase, Phase::Receiving) {
             return; // The request is already running. This frame only ends the stream.
         }
@@ -270,7 +272,8 @@ impl Session {
         }
         let Some(call) = self.call(stream) else { return };
         call.user = user;
-        let (bytes, end_stream) = (std::mem::take(&mut call.message), call.is_half_closed);
+        let bytes = std::mem::take(&mut call.message);
+        let end_stream = call.is_half_closed;
         self.on_data(door, cx, stream, &bytes, end_stream);
     }
 
@@ -293,7 +296,8 @@ impl Session {
                 }
                 continue;
             }
-            let (method, message) = (call.method, std::mem::take(&mut call.message));
+            let method = call.method;
+            let message = std::mem::take(&mut call.message);
             let phase = std::mem::replace(&mut call.phase, Phase::Receiving);
             conn.server.release_credit(message.len(), cx.out());
             if matches!(phase, Phase::Compressed) {

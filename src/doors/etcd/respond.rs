@@ -48,7 +48,9 @@ impl Session {
 
     /// Sends the bytes that `write` appends, as part of the response body. The response headers must have been sent already.
     pub(crate) fn send(&mut self, cx: &mut Cx<'_>, stream: u32, write: impl FnOnce(&mut Vec<u8>)) {
-        let (capacity, conn, mut sent_bytes) = (output_capacity(cx), self.conn(), 0);
+        let capacity = output_capacity(cx);
+        let conn = self.conn();
+        let mut sent_bytes = 0;
         conn.server.send(stream, capacity, cx.out(), |out| {
             let start_len = out.len();
             write(out);

@@ -97,8 +97,8 @@ fn auth_token_error(error: impl ToString) -> ConfigError {
 fn load_jwt(options: &JwtOptions, host: &Host) -> Result<Jwt, ConfigError> {
     let read_key_file =
         |file: &Option<PathBuf>| file.as_deref().map(host.read_file).transpose().map_err(auth_token_error);
-    let (public_pem, private_pem) =
-        (read_key_file(&options.public_key_path)?, read_key_file(&options.private_key_path)?);
+    let public_pem = read_key_file(&options.public_key_path)?;
+    let private_pem = read_key_file(&options.private_key_path)?;
     Jwt::new(options, public_pem.as_deref(), private_pem.as_deref(), host.wall_ms).map_err(auth_token_error)
 }
 
@@ -151,7 +151,8 @@ impl quorate_door::Server for Server {
     }
 
     fn new_door(&self, origin: Origin) -> Etcd {
-        let (config, connection_counts) = (self.config.clone(), self.connection_counts.clone());
+        let config = self.config.clone();
+        let connection_counts = self.connection_counts.clone();
         let door = Etcd::new(origin.edge_id(), config, connection_counts, self.passwords.clone());
         self.metrics.lock().expect("the lock is not poisoned").push(door.metrics());
         door
@@ -170,7 +171,8 @@ impl quorate_door::Server for Server {
     /// Adds the node's metrics to etcd's metrics page, under the names that etcd's dashboards expect.
     fn set_node_metrics(&self, node: &Arc<NodeMetrics>) {
         let _ = self.config.node_metrics.set(node.clone());
-        let (node, edges) = (node.clone(), self.metrics.lock().expect("the lock is not poisoned").clone());
+        let node = node.clone();
+        let edges = self.metrics.lock().expect("the lock is not poisoned").clone();
         let activity = self.activity.clone();
         self.passwords.set_metrics_callback(Box::new(move |writer, scrape| {
             let (activity, auth_revision) = *activity.lock().expect("the lock is not poisoned");

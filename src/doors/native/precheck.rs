@@ -19,7 +19,8 @@ impl Session {
     #[inline]
     pub(super) fn awaits_precheck(&mut self, cx: &mut Cx<'_>, header: &Header) -> bool {
         if self.precheck == PrecheckState::None && cx.cluster_view().is_auth_enabled() {
-            let (session, request) = (self.session_id, header.request_id);
+            let session = self.session_id;
+            let request = header.request_id;
             let write_header = match RequestKind::from_byte(header.kind) {
                 Some(RequestKind::Write) if session == 0 || request != 0 => {
                     WriteHeader { session, request, ..WriteHeader::new(RealmId::Kv, ops::WRITE) }

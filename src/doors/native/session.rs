@@ -316,7 +316,8 @@ impl Session {
             ReadResult::Reply(bytes) if wants_progress => self.send_progress(door, cx, request_id, bytes),
             ReadResult::Reply(bytes) => wire::put_frame(cx.out(), ResponseKind::Reply as u8, request_id, bytes),
             ReadResult::Found(found, page) => {
-                let (out, length) = (cx.send_buffer(), found.archive_len() as u32);
+                let out = cx.send_buffer();
+                let length = found.archive_len() as u32;
                 out.append(&Header { length, kind: ResponseKind::Found as u8, flags: 0, request_id }.encode(), None);
                 found.write_archive(|bytes| out.append(bytes, page));
             }

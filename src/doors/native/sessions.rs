@@ -188,7 +188,8 @@ mod tests {
     fn ended_sessions_leave_no_state() {
         let sessions = SessionRegistry::default();
         for id in 0..1_000 {
-            let (owner_ip, now) = (ip(id as u8), Nanos(id));
+            let owner_ip = ip(id as u8);
+            let now = Nanos(id);
             assert_eq!(sessions.reserve(owner_ip, 0, now), Reservation::Granted);
             sessions.on_opened(owner_ip, id, TTL, now);
             match id % 3 {

@@ -144,7 +144,8 @@ fn without_a_session_an_interrupted_write_has_an_unknown_outcome() {
     let server = Server::start(7);
     let mut pipe = Pipe::connect(server.config()).unwrap();
     server.controls.disconnects_per_mille.store(500, Ordering::Relaxed);
-    let (mut success_count, mut unknown_count) = (0, 0);
+    let mut success_count = 0;
+    let mut unknown_count = 0;
     for n in 0..100 {
         let request_id = pipe.start_write(&[put(b"k", n)]).unwrap();
         match pipe.finish(request_id) {
@@ -163,7 +164,8 @@ fn without_a_session_an_interrupted_write_has_an_unknown_outcome() {
 /// Checks that a client that reconnects to a lagging server never reads an older state than it has already seen.
 #[test]
 fn reads_of_a_client_are_monotonic() {
-    let (first_server, second_server) = (Server::start(1), Server::start(2));
+    let first_server = Server::start(1);
+    let second_server = Server::start(2);
     let config = Config::new([first_server.address.to_string(), second_server.address.to_string()]);
     // Pings would count as quorum reads.
     let mut pipe = Pipe::connect(config.failover_timeout(Duration::MAX)).unwrap();
@@ -326,7 +328,8 @@ fn borrowed_reads_do_not_allocate() {
 
 #[test]
 fn borrowed_reads_finish_in_any_order_and_survive_disconnects() {
-    let (server, mut rng) = (Server::start(2), Rng::new(2));
+    let server = Server::start(2);
+    let mut rng = Rng::new(2);
     let mut client = Client::connect(server.config()).unwrap();
     let value = |key: u8| vec![key; 1 << key];
     (0..18).for_each(|key| _ = client.put(&[key], &value(key)).unwrap());

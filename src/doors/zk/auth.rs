@@ -27,7 +27,8 @@ pub fn authenticate(
 ) -> AuthResult {
     let (is_added, result) = match scheme {
         b"digest" => {
-            let (digest, super_id) = (digest(credentials), super_digest.unwrap_or_default().as_bytes());
+            let digest = digest(credentials);
+            let super_id = super_digest.unwrap_or_default().as_bytes();
             let user_prefix_len = |digest: &[u8]| digest.iter().position(|&b| b == b':').map_or(0, |colon| colon + 1);
             let result = match constant_time_eq(super_id, &digest) {
                 true => AuthResult::Superuser,

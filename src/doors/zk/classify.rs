@@ -129,7 +129,9 @@ pub fn classify(opcode: i32, record: &[u8], ids: AuthIds<'_>) -> Result<RequestK
             reader.i64()?;
         }
         op::MULTI => {
-            let (mut has_reads, mut is_acl_too_long, mut has_scan) = (false, false, false);
+            let mut has_reads = false;
+            let mut is_acl_too_long = false;
+            let mut has_scan = false;
             for part in MultiOps::new(record) {
                 match part? {
                     MultiOp::Change(change) => {

@@ -50,7 +50,8 @@ pub fn parse_users(text: &str) -> Result<BTreeMap<String, String>, JaasError> {
 }
 
 fn tokenize(text: &str) -> Result<Vec<Token>, JaasError> {
-    let (mut tokens, mut rest) = (Vec::new(), text.trim_start());
+    let mut tokens = Vec::new();
+    let mut rest = text.trim_start();
     while let Some(first_char) = rest.chars().next() {
         let tail = &rest[first_char.len_utf8()..];
         rest = if rest.starts_with("//") {
@@ -58,7 +59,8 @@ fn tokenize(text: &str) -> Result<Vec<Token>, JaasError> {
         } else if let Some(comment) = rest.strip_prefix("/*") {
             comment.split_once("*/").ok_or(JaasError::UnterminatedComment)?.1
         } else if first_char == '"' {
-            let (mut value, mut chars) = (String::new(), tail.char_indices());
+            let mut value = String::new();
+            let mut chars = tail.char_indices();
             let end = loop {
                 match chars.next().ok_or(JaasError::UnterminatedString)? {
                     (index, '"') => break index,

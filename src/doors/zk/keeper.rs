@@ -54,7 +54,9 @@ pub fn has_too_many_watches(record: &[u8]) -> bool {
 
 /// Skips the result of one operation of a `multiRead`, in Keeper's format, and returns its error code.
 fn take_result(part: &MultiOp<'_>, results: &mut Reader<'_>) -> jute::Result<i32> {
-    let (_, _, err) = (results.i32()?, results.bool()?, results.i32()?);
+    let _ = results.i32()?;
+    let _ = results.bool()?;
+    let err = results.i32()?;
     match part {
         _ if err != code::OK => {}
         MultiOp::GetData(_) => results.bytes().and_then(|_| Stat::read(results)).map(drop)?,

@@ -26,7 +26,8 @@ impl Session {
         };
         let address = self.stats.remote_addr.ip().to_canonical().to_string();
         let super_digest = door.config.super_digest.as_deref();
-        let (scheme, credentials) = (scheme.unwrap_or_default(), credentials.unwrap_or_default());
+        let scheme = scheme.unwrap_or_default();
+        let credentials = credentials.unwrap_or_default();
         let result = auth::authenticate(scheme, credentials, address.as_bytes(), super_digest, &mut self.ids);
         match result {
             AuthResult::Accepted => {}
@@ -42,7 +43,8 @@ impl Session {
     /// Runs one step of a SASL login, and returns the error code and the body of the response. If no SASL users are configured,
     /// the body is a null token, as in ZooKeeper.
     pub(super) fn on_sasl(&mut self, door: &mut Zk, cx: &mut Cx<'_>, record: &[u8]) -> (i32, Vec<u8>) {
-        let (now, mut body) = (cx.now, Vec::new());
+        let now = cx.now;
+        let mut body = Vec::new();
         let Some(users) = door.users.clone() else {
             door.log_denial(self, now, "sasl", b"", "SASL is not configured; see --zk-sasl");
             body.put_nullable(None);

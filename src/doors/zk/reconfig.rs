@@ -60,7 +60,9 @@ impl Reconfig {
     pub fn new(record: &[u8], now: Nanos, timeout_ms: i32) -> Reconfig {
         let mut reader = Reader::new(record);
         let mut read_text = || reader.bytes().ok().flatten().map(|text| String::from_utf8_lossy(text).into_owned());
-        let (joining, leaving, members) = (read_text(), read_text(), read_text());
+        let joining = read_text();
+        let leaving = read_text();
+        let members = read_text();
         let timeout = TIMEOUT.min(Nanos::from_millis(timeout_ms.max(0) as u64 / 3));
         let version = reader.i64().unwrap_or(-1);
         Reconfig { joining, leaving, members, version, deadline: now.plus(timeout), target: None }

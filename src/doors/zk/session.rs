@@ -436,7 +436,8 @@ impl Session {
         }
         self.last_reply_zxid = zxid;
         if let Some(QueuedRequest { state: RequestState::SetWatches(chunks), opcode, .. }) = self.queue.front_mut() {
-            let (opcode, chunk) = (*opcode, chunks.pop_front().expect("a response to a chunk"));
+            let opcode = *opcode;
+            let chunk = chunks.pop_front().expect("a response to a chunk");
             let is_last = chunks.is_empty();
             if let Some(next_chunk) = chunks.get(CHUNKS_IN_FLIGHT_MAX - 1).cloned() {
                 self.issue_query(cx, opcode, &next_chunk);
@@ -532,7 +533,8 @@ impl Session {
                 false
             }
             RequestState::Deferred(record) => {
-                let (record, is_scan) = (std::mem::take(record), next_request.is_scan);
+                let record = std::mem::take(record);
+                let is_scan = next_request.is_scan;
                 let state = self.issue(cx, opcode, &record, is_scan);
                 self.queue[self.issued_count].state = state;
                 self.issued_count += 1;

@@ -26,7 +26,8 @@ const VECTOR_COUNT: usize = 5;
 /// Splits a `setWatches` record into records of at most `WATCHES_PER_CHUNK` paths.
 pub(super) fn split_set_watches(record: &[u8]) -> VecDeque<Vec<u8>> {
     let (since_zxid, vectors) = record.split_at(8);
-    let (mut reader, mut chunks) = (Reader::new(vectors), VecDeque::new());
+    let mut reader = Reader::new(vectors);
+    let mut chunks = VecDeque::new();
     for index in 0..VECTOR_COUNT {
         let Ok(vector) = reader.string_vector() else { break };
         let mut paths = strings(vector).peekable();
@@ -61,7 +62,8 @@ impl Session {
         };
         // As in ZooKeeper, a null path is accepted and never fires.
         let path = path.unwrap_or(b"\0");
-        let (conn, watches) = (cx.conn, &mut door.watches);
+        let conn = cx.conn;
+        let watches = &mut door.watches;
         if opcode == op::ADD_WATCH {
             match watch_type {
                 0 => {

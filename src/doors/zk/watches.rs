@@ -385,7 +385,8 @@ impl Watches {
         if let Some(watchers) = table.paths.get_mut(path) {
             // Collect and remove the watchers in one pass, because there may be thousands of them.
             let other_watchers = other_table.paths.get(path);
-            let (by_conn, mut removed_count) = (&mut self.by_conn, 0);
+            let by_conn = &mut self.by_conn;
+            let mut removed_count = 0;
             let has_watchers = watchers.consume(|conn, is_removed| {
                 recipients.push(conn);
                 removed_count += usize::from(is_removed);
@@ -465,9 +466,12 @@ mod tests {
     #[test]
     fn tables_agree_with_a_model() {
         let mut rng = quorate_base::Rng::new(5);
-        let (mut watches, mut model) = (Watches::default(), BTreeMap::<(bool, String, u32), u8>::new());
+        let mut watches = Watches::default();
+        let mut model = BTreeMap::<(bool, String, u32), u8>::new();
         for _ in 0..20_000 {
-            let (is_data, path, slot) = (rng.below(2) == 0, format!("/{}", rng.below(3)), rng.below(6) as u32);
+            let is_data = rng.below(2) == 0;
+            let path = format!("/{}", rng.below(3));
+            let slot = rng.below(6) as u32;
             let kind = if is_data { WatchKind::Data } else { WatchKind::Child };
             let modes = if rng.below(4) == 0 { mode::PERSISTENT } else { mode::ONCE };
             match rng.below(8) {

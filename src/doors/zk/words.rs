@@ -76,8 +76,8 @@ pub fn immediate_response(word: Word, door: &Zk, is_serving: bool) -> Option<Str
         }
         Word::Wchs => {
             let stats = &door.stats;
-            let (connection_count, path_count) =
-                (stats.sum(|edge| &edge.watching_conns), stats.sum(|edge| &edge.watched_paths));
+            let connection_count = stats.sum(|edge| &edge.watching_conns);
+            let path_count = stats.sum(|edge| &edge.watched_paths);
             let _ = writeln!(text, "{connection_count} connections watching {path_count} paths");
             let _ = writeln!(text, "Total watches:{}", stats.sum(|edge| &edge.data_watches));
         }
@@ -110,8 +110,10 @@ pub fn write_response(word: Word, door: &Zk, zxid: u64, body: &[u8], out: &mut V
         body.get(index * 8..index * 8 + 8).map_or(0, |b| u64::from_be_bytes(b.try_into().expect("eight bytes")))
     };
     // Add 1 to the number of znodes, because ZooKeeper counts the root twice.
-    let (node_count, ephemeral_count, tree_size_bytes, session_count) =
-        (read_stat(0) + 1, read_stat(1), read_stat(2), read_stat(3));
+    let node_count = read_stat(0) + 1;
+    let ephemeral_count = read_stat(1);
+    let tree_size_bytes = read_stat(2);
+    let session_count = read_stat(3);
     let mut text = String::new();
     match word {
         Word::Srvr | Word::Stat => {

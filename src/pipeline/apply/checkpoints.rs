@@ -82,7 +82,8 @@ impl Apply {
 
     /// Accounts for an applied batch, and begins a checkpoint after it if one is due.
     pub(super) fn checkpoint_after(&mut self, batch: &Batch) {
-        let (batch_bytes, config) = (batch.block().padded().len() as u64, &self.checkpoint_config);
+        let batch_bytes = batch.block().padded().len() as u64;
+        let config = &self.checkpoint_config;
         let Checkpoints { log_bytes, progress, .. } = &mut self.checkpoints;
         *log_bytes += batch_bytes;
         config.volume.log_bytes.add(batch_bytes);
@@ -108,8 +109,8 @@ impl Apply {
     }
 
     pub(super) fn measure_state(&mut self) {
-        let (mut dirty, CheckpointConfig { limits, volume, .. }) =
-            (self.machine.dirty_stats(), &self.checkpoint_config);
+        let mut dirty = self.machine.dirty_stats();
+        let CheckpointConfig { limits, volume, .. } = &self.checkpoint_config;
         volume.checkpoints.changed_leaves.set(dirty.leaves);
         volume.checkpoints.changed_bytes.set(dirty.bytes);
         let history = self.machine.history();
@@ -188,7 +189,8 @@ impl Apply {
     }
 
     fn next_collection_at(&mut self) -> Nanos {
-        let (CheckpointConfig { limits, volume, .. }, checkpoints) = (&self.checkpoint_config, &self.checkpoints);
+        let CheckpointConfig { limits, volume, .. } = &self.checkpoint_config;
+        let checkpoints = &self.checkpoints;
         if !checkpoints.saved_tables.can_collect(self.machine.unshared_mut()) {
             Nanos::MAX
         } else if limits.can_plan_slowly(checkpoints.log_bytes) && !limits.nears_dirty_limit(&checkpoints.progress) {

@@ -89,7 +89,8 @@ impl Apply {
     /// Executes the drops that precede the next command. Returns false if that command must wait.
     #[cold]
     pub(super) fn may_apply_next(&mut self) -> Result<bool, ApplyError> {
-        let (position, are_drops_done) = (self.position(), self.execute_drops()?);
+        let position = self.position();
+        let are_drops_done = self.execute_drops()?;
         let Losses { leaves, interrupted_command, is_holding, .. } = &mut self.losses;
         let is_intact = leaves.as_ref().is_some_and(Vec::is_empty) && self.machine.lost_history().is_none();
         interrupted_command.take_if(|command| *command < position || *command == position && is_intact);
@@ -98,7 +99,8 @@ impl Apply {
     }
 
     fn execute_drops(&mut self) -> Result<bool, ApplyError> {
-        let (position, drops) = (self.position(), &mut self.losses.drops);
+        let position = self.position();
+        let drops = &mut self.losses.drops;
         drops.iter_mut().for_each(|drop| drop.ranges.retain(|range| self.machine.needs_drop(range)));
         drops.retain(|drop| !drop.ranges.is_empty());
         if let Some(drop) = drops.iter().find(|drop| drop.position < position) {

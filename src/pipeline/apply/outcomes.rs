@@ -79,7 +79,8 @@ impl Apply {
             if outcomes.items.is_empty() && outcomes.last_expired == 0 && changes.items.is_empty() {
                 continue;
             }
-            let (item_count, reply_bytes) = (outcomes.items.len(), outcomes.replies.len());
+            let item_count = outcomes.items.len();
+            let reply_bytes = outcomes.replies.len();
             let mut message = std::mem::take(outcomes);
             message.index = index;
             message.changes = changes.clone();

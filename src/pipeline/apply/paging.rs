@@ -183,7 +183,8 @@ impl Apply {
         if !self.paging.is_active {
             return Some(apply(self));
         }
-        let (position, volume) = (self.position(), &self.checkpoint_config.volume);
+        let position = self.position();
+        let volume = &self.checkpoint_config.volume;
         volume.command_index.set(position.index.0);
         volume.command_offset.set(position.offset);
         let result = self.load_and_apply(command, apply);
@@ -266,7 +267,8 @@ impl Apply {
         let has_more_work = self.prefetch_next_batch() | self.evict_history() | self.find_cold_leaves();
         let LeafRequests { unsent, unsent_urgent, .. } = &mut self.paging.requests;
         if !unsent.is_empty() || !unsent_urgent.is_empty() {
-            let (leaves, urgent) = (std::mem::take(unsent), std::mem::take(unsent_urgent));
+            let leaves = std::mem::take(unsent);
+            let urgent = std::mem::take(unsent_urgent);
             self.send_to_storage(StateEvent::Want { leaves, urgent });
         }
         self.update_paging_status();
@@ -284,7 +286,8 @@ impl Apply {
     }
 
     fn update_paging_status(&mut self) {
-        let (volume, evicted_count) = (&self.checkpoint_config.volume, self.machine.evicted_count());
+        let volume = &self.checkpoint_config.volume;
+        let evicted_count = self.machine.evicted_count();
         self.paging.is_active =
             evicted_count > 0 || self.checkpoints.progress.is_memory_low || self.machine.history().evicted_bytes() > 0;
         volume.is_memory_full.set(self.is_memory_full().into());
@@ -330,9 +333,12 @@ impl Apply {
         if self.paging.spill_wait.is_some_and(|(retry_at, _)| self.now < retry_at) {
             return false;
         }
-        let (threshold, is_within_batch) = (self.eviction_threshold(), !self.is_between_batches());
-        let (config, mut is_blocked) = (&self.checkpoint_config, false);
-        let (limits, history) = (&config.limits, self.machine.unshared_mut().history_mut());
+        let threshold = self.eviction_threshold();
+        let is_within_batch = !self.is_between_batches();
+        let config = &self.checkpoint_config;
+        let mut is_blocked = false;
+        let limits = &config.limits;
+        let history = self.machine.unshared_mut().history_mut();
         let has_more = (0..HISTORY_BLOCKS_PER_TURN).all(|_| match limits.excess_bytes() {
             0 if (limits.memory_used)() <= threshold => false,
             _ if limits.excess_history_bytes(history.resident_bytes()) == 0 => false,
@@ -361,8 +367,11 @@ impl Apply {
     /// If memory use exceeds the budget, sends candidates for eviction to the storage stage, which knows their places on disk.
     /// Returns true if the search should continue in the next turn.
     fn find_cold_leaves(&mut self) -> bool {
-        let (threshold, limits, paging) = (self.eviction_threshold(), &self.checkpoint_config.limits, &mut self.paging);
-        let (excess_bytes, mut cold) = ((limits.memory_used)().saturating_sub(threshold), ColdLeaves::default());
+        let threshold = self.eviction_threshold();
+        let limits = &self.checkpoint_config.limits;
+        let paging = &mut self.paging;
+        let excess_bytes = (limits.memory_used)().saturating_sub(threshold);
+        let mut cold = ColdLeaves::default();
         if excess_bytes == 0 || paging.is_evicting {
             return false;
         }

@@ -230,7 +230,8 @@ impl Apply {
                 }
                 Some(Readiness::Ready) | None => {}
             }
-            let (item, query) = (reads.items[index], reads.query(index));
+            let item = reads.items[index];
+            let query = reads.query(index);
             // A read counts as long if it began in an earlier turn. Such a read may visit all the records that this turn allows.
             let is_long = self.reads.budget.resume.is_some();
             let ReadResponses { items, bytes, kv_views, tree_views, catalog, .. } = &mut self.reads.responses;

@@ -18,8 +18,8 @@ impl Apply {
 
     pub(super) fn execute_state_requests(&mut self) {
         for _ in 0..REQUESTS_PER_TURN {
-            let (may_roll_back, deferred_requests) =
-                (self.machine.may_roll_back(), &mut self.checkpoints.deferred_requests);
+            let may_roll_back = self.machine.may_roll_back();
+            let deferred_requests = &mut self.checkpoints.deferred_requests;
             let request = (!may_roll_back)
                 .then(|| deferred_requests.pop_front())
                 .flatten()

@@ -53,7 +53,8 @@ impl Harness {
         let (to_order, order_rx) = channel(16);
         let (reads, edge_in) = channel(16);
         let (edge_out, edge_rx) = channel(64);
-        let ((requests, from_storage), (to_storage, events)) = (channel(16), channel(64));
+        let (requests, from_storage) = channel(16);
+        let (to_storage, events) = channel(64);
         let channels = ApplyChannels {
             order: (to_order, from_order),
             storage: (to_storage, from_storage),
@@ -141,7 +142,8 @@ impl Harness {
 
     /// Sends one read of /x for each element of `after`. The element is the sequence number of the write that the read waits for.
     fn read(&mut self, after: &[u64]) {
-        let (mut reads, query) = (Reads::default(), query(op::GET_DATA, false));
+        let mut reads = Reads::default();
+        let query = query(op::GET_DATA, false);
         for &after_sequence in after {
             reads.push(ReadItem { tag: after_sequence, after_sequence, ..tree_read() }, &query);
         }
@@ -178,7 +180,8 @@ fn tree_read() -> ReadItem {
 
 /// Encodes a query of /x.
 fn query(opcode: i32, sets_watch: bool) -> Vec<u8> {
-    let (mut record, mut query) = (Vec::new(), Vec::new());
+    let mut record = Vec::new();
+    let mut query = Vec::new();
     record.put_bytes(b"/x");
     record.put_bool(sets_watch);
     Query { session: 1, ids: AuthIdSet::default().bytes(), opcode, record: &record }.write(&mut query);
@@ -429,7 +432,8 @@ fn no_write_waits_for_a_long_listing() {
         harness.take_order_messages();
     }
     let EdgeOut::ReadResponses(responses) = &edge_messages[0] else { panic!("the read came first") };
-    let (cursor, reply) = (&mut QueryBudget::default(), &mut Vec::new());
+    let cursor = &mut QueryBudget::default();
+    let reply = &mut Vec::new();
     let mut turn_count = 1;
     while responses.tree_views[0].1.read_step(&responses.bytes, cursor, reply) == Progress::Pending {
         turn_count += 1;

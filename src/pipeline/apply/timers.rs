@@ -50,7 +50,9 @@ impl Apply {
         }
         // A timer starts at the time of its batch. If that batch was applied late, the timer is due although a keep-alive waits.
         self.deferred_keep_alives.retry(self.machine.unshared_mut(), self.ticks);
-        let (mut commands, mut count, machine) = (Vec::new(), 0, self.machine.unshared_mut());
+        let mut commands = Vec::new();
+        let mut count = 0;
+        let machine = self.machine.unshared_mut();
         let time = self.ticks.min(self.lease_requests.oldest_time());
         // An unreadable znode does no harm here, because each of these commands checks its condition again.
         _ = loss::catch(OnDamage::Retry, || count = machine.poll_due_commands(time, limit, &mut commands));

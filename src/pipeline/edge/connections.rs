@@ -311,7 +311,8 @@ impl Connections {
         let connection =
             find_connection(&mut self.slots, conn).filter(|connection| connection.link.close_reason.is_none())?;
         let session = connection.session.as_mut()?;
-        let (unsent_before, issued_before) = (connection.link.unsent_bytes(), self.pending.issued_count);
+        let unsent_before = connection.link.unsent_bytes();
+        let issued_before = self.pending.issued_count;
         let mut cx = Cx::new(self.now, conn, self.is_serving, &mut connection.link, &mut self.pending);
         let result = f(session, &mut cx);
         connection.request_count =

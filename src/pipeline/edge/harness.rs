@@ -94,8 +94,10 @@ pub fn put(value: &[u8]) -> Vec<u8> {
 
 impl Harness {
     pub fn with_limits(request_limits: RequestLimits, limits: ConnectionLimits) -> Harness {
-        let ((to_order, order), (to_apply, apply)) = (channel(4), channel(4));
-        let ((from_order, order_rx), (from_apply, apply_rx)) = (channel(256), channel(1024));
+        let (to_order, order) = channel(4);
+        let (to_apply, apply) = channel(4);
+        let (from_order, order_rx) = channel(256);
+        let (from_apply, apply_rx) = channel(1024);
         let channels = EdgeChannels { to_order, to_apply, from_order: order_rx, from_apply: apply_rx };
         let doors = Doors { native: Some(native::Native::default()), ..Doors::default() };
         let edge = Edge::new(Origin::new(NodeId(1), 2, BootCount(7)), request_limits, limits, doors, channels);

@@ -137,7 +137,8 @@ impl Edge {
             reads.prefetch_group(start, |realm, queries| view.prefetch(realm, queries));
         }
         for index in start..reads.items.len().min(start + PREFETCH_KEYS_MAX) {
-            let (mut item, query) = (reads.items[index], reads.query(index));
+            let mut item = reads.items[index];
+            let query = reads.query(index);
             let conn = self.connections.pending.requester(item.tag).conn;
             let route = self.serve_read(view.as_deref(), conn, &mut item, query, work_limit);
             if route == Route::View {
@@ -204,7 +205,8 @@ impl Edge {
 
     /// Decides whether a read waits. If `has_view` is set, it waits only for earlier reads at the apply stage.
     fn wait_for_view(&mut self, item: &mut ReadItem, has_view: bool) -> Route {
-        let (now, queue) = (self.connections.now, &mut self.reads);
+        let now = self.connections.now;
+        let queue = &mut self.reads;
         if item.wait_deadline == Nanos(0) {
             item.wait_deadline = now.plus(WAIT_MAX);
         }

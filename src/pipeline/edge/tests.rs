@@ -110,7 +110,8 @@ fn a_write_without_an_outcome_has_an_unknown_result() {
     harness.complete_sends();
     harness.send_outcomes(&[(1, b"late"), (3, b"late"), (4, b"d")]);
     let kinds: Vec<(u8, u64)> = harness.frames(0).into_iter().map(|(kind, request, _)| (kind, request)).collect();
-    let (reply, error) = (ResponseKind::Reply as u8, ResponseKind::Error as u8);
+    let reply = ResponseKind::Reply as u8;
+    let error = ResponseKind::Error as u8;
     assert_eq!(kinds, [(error, 0), (error, 1), (reply, 2), (reply, 3)]);
     assert_eq!(harness.edge.counters().writes_unknown.read(), 2);
 }
@@ -338,7 +339,8 @@ fn respond(harness: &mut Harness, reads: &Reads, bytes: usize) {
 /// Creates a harness whose edge is the first of `edge_count` edges. The connections of all these edges may use 12,000 bytes in
 /// total.
 fn low_memory_harness(edge_count: usize) -> (Harness, Arc<MemoryAccount>) {
-    let (mut harness, account) = (Harness::with_clients(0), Arc::new(MemoryAccount::new(16_000, edge_count)));
+    let mut harness = Harness::with_clients(0);
+    let account = Arc::new(MemoryAccount::new(16_000, edge_count));
     harness.edge.set_account(account.clone(), 0);
     (harness, account)
 }
@@ -395,7 +397,8 @@ fn pending_reads_of_a_closed_connection_are_marked_abandoned() {
     }
     harness.close(0);
     harness.turn();
-    let (reads, abandoned) = (harness.apply.try_recv().unwrap(), harness.edge.abandoned_reads());
+    let reads = harness.apply.try_recv().unwrap();
+    let abandoned = harness.edge.abandoned_reads();
     let abandoned_flags = || reads.items.iter().map(|item| abandoned.contains(item.tag as u32)).collect::<Vec<_>>();
     assert_eq!(abandoned_flags(), [[true; 20], [false; 20]].concat());
     respond(&mut harness, &reads, 16);
@@ -407,7 +410,8 @@ fn pending_reads_of_a_closed_connection_are_marked_abandoned() {
 fn output_per_turn_is_bounded() {
     let mut harness = Harness::with_clients(1);
     send_read_responses(&mut harness, 0, 100, 100_000);
-    let (mut turn_count, mut previous_unsent) = (0, 0);
+    let mut turn_count = 0;
+    let mut previous_unsent = 0;
     let counters = harness.edge.counters();
     while harness.turn().has_more_work {
         let unsent = counters.unsent_bytes.read();

@@ -79,7 +79,8 @@ fn every_stage_is_placed_within_any_mask() {
     for _ in 0..500 {
         let host = machine(48, *rng.pick(&[1, 2, 4, 8]), 8, 24);
         let mask = Vec::from_iter((0..rng.between(1, 200)).map(|_| rng.pick(&host.cpus).id));
-        let (topology, cores) = (masked(host, &mask), rng.between(1, 100) as usize);
+        let topology = masked(host, &mask);
+        let cores = rng.between(1, 100) as usize;
         for pin in [PinPolicy::Auto, PinPolicy::Yes] {
             let mut loops = layout(cores, &topology, pin);
             truncate_edges(&mut loops, *rng.pick(&[1, 2, usize::MAX]));

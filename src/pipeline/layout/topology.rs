@@ -38,7 +38,8 @@ impl Topology {
     /// Returns the CPU ids of each physical core, from as few NUMA nodes as have `cpu_count` CPUs together. Cores that share a
     /// cache are adjacent, and the cache with the most CPUs comes first.
     pub fn physical_cores(&self, cpu_count: usize) -> Vec<Vec<usize>> {
-        let (mut cores, mut selected_count) = (Vec::new(), 0);
+        let mut cores = Vec::new();
+        let mut selected_count = 0;
         for numa_node in group_by(&self.cpus, |cpu| cpu.numa_node) {
             for cache in group_by(&numa_node, |cpu| cpu.cache) {
                 let cache_cores = group_by(&cache, |cpu| cpu.core);
@@ -65,7 +66,9 @@ fn group_by(cpus: &[Cpu], key: fn(&Cpu) -> usize) -> Vec<Vec<Cpu>> {
 impl fmt::Display for Topology {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let count = |key| group_by(&self.cpus, key).len();
-        let (cores, caches, numa_nodes) = (count(|cpu| cpu.core), count(|cpu| cpu.cache), count(|cpu| cpu.numa_node));
+        let cores = count(|cpu| cpu.core);
+        let caches = count(|cpu| cpu.cache);
+        let numa_nodes = count(|cpu| cpu.numa_node);
         let cpus = self.cpus.len();
         write!(f, "{cpus} CPU(s) in {cores} core(s), {caches} last-level cache(s) and {numa_nodes} NUMA node(s)")?;
         self.quota.map_or(Ok(()), |quota| write!(f, ", with a quota of {quota} CPU(s)"))

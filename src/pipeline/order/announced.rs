@@ -85,7 +85,8 @@ impl AnnouncedState {
         let live_gauges = &self.cluster_view.live;
         live_gauges.leader_contact_at.set(replica.last_contact().0);
         live_gauges.followers.set(replica.peers_up() as u64);
-        let (leader, epoch) = (replica.leader(), replica.promised());
+        let leader = replica.leader();
+        let epoch = replica.promised();
         let view_inputs = Some((leader, epoch, level, self.config));
         if self.view_inputs == view_inputs {
             return None;

@@ -121,7 +121,8 @@ impl ApplyFeed {
         let mut read_ahead_bytes = log.bytes_between(self.applied, self.last_requested);
         while self.fetches_in_flight < FETCHES_MAX && read_ahead_bytes < limit && is_missing(self.last_requested.next())
         {
-            let (from, mut bytes) = (self.last_requested.next(), 0);
+            let from = self.last_requested.next();
+            let mut bytes = 0;
             while is_missing(self.last_requested.next())
                 && (bytes == 0 || bytes + padded_len(self.last_requested.next()) <= fetch_bytes)
             {
@@ -138,7 +139,8 @@ impl ApplyFeed {
 
 impl Order {
     pub(super) fn send_committed_batches(&mut self, now: Nanos) {
-        let (feed, log) = (&mut self.apply_feed, self.replica.log());
+        let feed = &mut self.apply_feed;
+        let log = self.replica.log();
         let commit = self.replica.applicable_index();
         feed.is_at_limit = false;
         let last_index = feed.send_drops(log, commit, &mut self.channels.apply.0, &mut self.channels.store.0);

@@ -111,7 +111,8 @@ impl SpaceMonitor {
                      delete leases, services or keys, or raise --memory"
                 );
             } else if rejects_writes {
-                let (state_size, capacity) = (self.state_size >> 20, capacity >> 20);
+                let state_size = self.state_size >> 20;
+                let capacity = capacity >> 20;
                 tracing::warn!(
                     "no majority of the nodes has disk space for more data (the state takes {state_size} MiB, they have space \
                      for {capacity}): requests that add data are rejected; delete data, or give the nodes more space (--disk)"

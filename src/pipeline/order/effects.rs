@@ -210,7 +210,8 @@ impl Order {
             return;
         }
         let addresses = self.replica.connect_targets().into_iter().filter_map(|member| {
-            let (id, address) = (member.id, &member.address);
+            let id = member.id;
+            let address = &member.address;
             if !address.contains(':') {
                 tracing::error!(node = %id, address, "this member's address is not of the form host:port");
                 return None;
@@ -225,7 +226,8 @@ impl Order {
             // connection.
             member.address.parse().ok().or_else(|| Some((Ipv4Addr::UNSPECIFIED, port()?).into()))
         });
-        let (member_list, keys) = (MemberList::from_replica(&self.replica), self.replica.keys());
+        let member_list = MemberList::from_replica(&self.replica);
+        let keys = self.replica.keys();
         self.send_to_peer(PeerIn::Members { peers, local_addr, member_list, keys });
         let is_member = self.replica.config().contains(self.replica.member_id());
         if self.announced.update_membership(is_member) {

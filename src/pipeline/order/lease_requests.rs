@@ -35,7 +35,8 @@ impl LeaseRequests {
 
 impl Order {
     pub(super) fn send_lease_request(&mut self, now: Nanos, edge_id: usize, tag: u64, request: Vec<u8>) {
-        let (id, epoch) = (self.reads.allocate_id(), self.replica.promised());
+        let id = self.reads.allocate_id();
+        let epoch = self.replica.promised();
         self.lease_requests
             .0
             .insert(id, Pending { edge_id, tag, deadline: now.plus(TIMEOUT), is_confirmed: false, reply: None });
@@ -49,7 +50,8 @@ impl Order {
 
     pub(super) fn on_lease_request(&mut self, now: Nanos, from: NodeId, epoch: Epoch, id: u64, bytes: Vec<u8>) {
         if self.replica.leader_epoch() == Some(epoch) {
-            let (time, commit_index) = (self.replica.cluster_time(now), self.replica.commit());
+            let time = self.replica.cluster_time(now);
+            let commit_index = self.replica.commit();
             self.send_to_apply(ApplyIn::LeaseRequest(LeaseRequest { from, id, time, commit_index, bytes }));
         }
     }

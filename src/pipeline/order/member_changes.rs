@@ -92,7 +92,8 @@ impl Order {
                     Err(outcome) => return outcome,
                 },
                 Some(leader) if self.announced.is_member() => {
-                    let (id, change) = (self.reads.allocate_id(), change.clone());
+                    let id = self.reads.allocate_id();
+                    let change = change.clone();
                     // The removal counts as done once the committed configuration lacks the member. That test is valid only if
                     // the committed configuration lists the member now.
                     let (_, committed) = self.replica.log().config_for(self.replica.commit());
@@ -214,7 +215,9 @@ impl Order {
 /// Returns the steps from the current members to `target`. New voters join as learners. Removals come last, except that a member
 /// whose address is reused is removed first.
 fn plan_steps(config: &Membership, target: &[MemberInfo], node_id: NodeId) -> Vec<Step> {
-    let (mut additions, mut promotions, mut demotions) = (Vec::new(), Vec::new(), Vec::new());
+    let mut additions = Vec::new();
+    let mut promotions = Vec::new();
+    let mut demotions = Vec::new();
     for MemberInfo { node: id, is_voter: should_vote, address } in target.iter().cloned() {
         let existing_member = config.member(id);
         let is_voter = existing_member.is_some_and(|member| member.role == Role::Voter);

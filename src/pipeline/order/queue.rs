@@ -228,10 +228,13 @@ pub fn split_proposals(input: Proposals, max_bytes: usize, arrived_at: Nanos) ->
     if commands.len() <= max_bytes {
         return vec![Proposal { origin, first_sequence, count, commands: Arc::new(commands), arrived_at }];
     }
-    let (mut proposals, mut next_sequence, mut rest) = (Vec::new(), first_sequence, &commands[..]);
+    let mut proposals = Vec::new();
+    let mut next_sequence = first_sequence;
+    let mut rest = &commands[..];
     while !rest.is_empty() {
         // Take commands while they fit, and always at least one.
-        let (start, mut count) = (rest, 0);
+        let start = rest;
+        let mut count = 0;
         while !rest.is_empty() {
             let mut after_command = rest;
             skip_command(&mut after_command);
@@ -335,7 +338,8 @@ mod tests {
     /// The leader expires up to 128 znodes at a time. Each command holds a path, so together they can exceed the size of a batch.
     #[test]
     fn the_leaders_own_commands_are_split() {
-        let (mut queue, mut commands) = (ProposalQueue::default(), Vec::new());
+        let mut queue = ProposalQueue::default();
+        let mut commands = Vec::new();
         (0..128).for_each(|_| Envelope::default().write(&[1; 32_000], &mut commands));
         queue.push_internal(Nanos(0), 128, commands);
         assert_eq!(drain(&mut queue), 128);

@@ -61,7 +61,8 @@ impl ReadIndexQueue {
     /// keep-alive.
     pub fn start_request(&mut self) -> (u64, KeepAlives) {
         let queued_at = self.unsent_groups.front().map_or(Nanos(0), |group| group.queued_at);
-        let (mut reads, mut keep_alives) = (Vec::new(), KeepAlives::new());
+        let mut reads = Vec::new();
+        let mut keep_alives = KeepAlives::new();
         for group in self.unsent_groups.drain(..) {
             reads.extend(group.reads);
             keep_alives.extend(group.keep_alives);

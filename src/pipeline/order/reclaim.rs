@@ -83,12 +83,14 @@ impl Reclaimer {
 
 impl Order {
     pub(super) fn reclaim_space(&mut self, now: Nanos) {
-        let (reclaimer, volume) = (&mut self.reclaimer, &self.disk_space.volume);
+        let reclaimer = &mut self.reclaimer;
+        let volume = &self.disk_space.volume;
         let is_catching_up = self.apply_feed.is_loading || self.apply_feed.is_at_limit;
         if now < reclaimer.next_check_at || volume.checkpoints.running_bytes.read() > 0 || is_catching_up {
             return;
         }
-        let (state_bytes, checkpoint_bytes) = (self.disk_space.state_size, volume.checkpoints.used_bytes.read());
+        let state_bytes = self.disk_space.state_size;
+        let checkpoint_bytes = volume.checkpoints.used_bytes.read();
         let is_due = reclaimer.check(
             volume.log_bytes.read(),
             state_bytes,

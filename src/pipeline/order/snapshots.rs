@@ -150,8 +150,8 @@ mod tests {
 
     #[test]
     fn only_a_cheap_checkpoint_comes_early() {
-        let (tracker, limits) =
-            (SnapshotTracker::new(Vec::new(), 64 << 20), OrderLimits::from_params(&Default::default()));
+        let tracker = SnapshotTracker::new(Vec::new(), 64 << 20);
+        let limits = OrderLimits::from_params(&Default::default());
         assert!(tracker.is_due(&limits, 2 << 20) && !tracker.is_due(&limits, 30 << 20));
     }
 

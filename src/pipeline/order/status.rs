@@ -92,7 +92,8 @@ impl Order {
 
     /// Responds to the admin requests whose membership plans have completed or been replaced.
     pub(super) fn respond_to_plan_waiters(&mut self) {
-        let (replica, channels) = (&self.replica, &mut self.channels);
+        let replica = &self.replica;
+        let channels = &mut self.channels;
         self.plan_waiters.retain(|&(id, plan_index)| {
             if channels.admin_responses.free_slots() == 0 {
                 return true;

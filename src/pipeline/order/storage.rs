@@ -69,7 +69,8 @@ impl Order {
             }
             StorageOut::ReceiveProgress(attempt_id, event) => self.on_receive_event(now, attempt_id, event),
             StorageOut::DeltaPart { to, index, part, bytes } => {
-                let (epoch, offset) = (self.replica.promised(), part * PART_BYTES as u64);
+                let epoch = self.replica.promised();
+                let offset = part * PART_BYTES as u64;
                 self.outbox.push((to, Msg::SnapshotPart { epoch, index, offset, bytes }));
             }
             StorageOut::CheckpointUnreadable { index } => self.replica.on_unreadable_snapshot(now, index),

@@ -66,7 +66,9 @@ mod tests {
 
     #[test]
     fn only_a_lasting_delay_widens_the_window() {
-        let (mut window, limits, mut index) = (Window::default(), OrderLimits::default(), Index(0));
+        let mut window = Window::default();
+        let limits = OrderLimits::default();
+        let mut index = Index(0);
         for (delay_ms, sample_count, size, linger_ms) in [(30, 7, 8, 4), (30, 1, 48, 1), (2, 1, 8, 4), (900, 8, 64, 4)]
         {
             for _ in 0..sample_count {

@@ -96,7 +96,8 @@ impl Authenticator {
     /// A non-member chooses the id and the address at which this node dials it. Without this restriction, the non-member could
     /// relay the handshake to the real node with that id, and then send messages in this node's name.
     pub fn sign_hello_for(&mut self, hello: Hello, recipient: Option<Fingerprint>) -> Hello {
-        let (mut nonce, prefix) = (self.next_nonce(), recipient_prefix(recipient));
+        let mut nonce = self.next_nonce();
+        let prefix = recipient_prefix(recipient);
         nonce[..prefix.len()].copy_from_slice(&prefix);
         self.add_signature(Hello { nonce: Some(nonce), ..hello })
     }
@@ -311,9 +312,11 @@ mod tests {
     }
 
     fn handshake(caller: &str, callee: &str, tamper: impl Fn(&mut Hello)) -> Result<(), &'static str> {
-        let (mut caller, mut callee) = (authenticator(caller, 1), authenticator(callee, 2));
+        let mut caller = authenticator(caller, 1);
+        let mut callee = authenticator(callee, 2);
         let mut hello = caller.sign_hello(hello(2, 3));
-        let (local_nonce, mut challenge) = (callee.next_nonce(), Vec::new());
+        let local_nonce = callee.next_nonce();
+        let mut challenge = Vec::new();
         let secrets = callee.secrets.as_ref().unwrap();
         Authenticator::write_challenge(secrets, hello.cluster, &hello.nonce.unwrap(), &local_nonce, &mut challenge);
         assert_eq!(caller.respond(&hello, &challenge[..71]), Ok(None));

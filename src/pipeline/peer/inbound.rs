@@ -83,7 +83,8 @@ impl Peers {
                 hello.from
             }
         };
-        let (is_non_member, mut remaining_bytes) = (self.is_non_member(from), input.len());
+        let is_non_member = self.is_non_member(from);
+        let mut remaining_bytes = input.len();
         while let Some(msg) = Msg::decode(input)? {
             if is_non_member {
                 self.charge_non_member(&msg, std::mem::replace(&mut remaining_bytes, input.len()) - input.len())?;

@@ -127,7 +127,8 @@ mod tests {
 
     #[test]
     fn only_the_first_of_two_quick_losses_redials_at_once() {
-        let (mut link, now) = (Link::new("a:1".into(), Nanos(0)), Nanos::from_millis(1000));
+        let mut link = Link::new("a:1".into(), Nanos(0));
+        let now = Nanos::from_millis(1000);
         for dial_at in [now, now.plus(REDIAL_DELAY)] {
             link.state = LinkState::Up(ConnId { slot: 0, generation: 0 });
             link.schedule_redial(now);

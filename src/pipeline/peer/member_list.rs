@@ -61,7 +61,8 @@ mod tests {
 
     #[test]
     fn only_a_complete_member_list_is_parsed() {
-        let (member_list, mut bytes) = (MemberList(Membership::with_voters(3)), Vec::new());
+        let member_list = MemberList(Membership::with_voters(3));
+        let mut bytes = Vec::new();
         member_list.encode(ClusterId(7), None, &mut bytes);
         for end in 0..bytes.len() {
             assert_eq!(queries::decode_response(&bytes[..end]), Ok(None), "{end}");

@@ -33,7 +33,8 @@ pub struct NonMemberBudget {
 impl Peers {
     /// Keeps a link to a caller at the address in its hello, unless the configuration has an address for its id.
     pub(super) fn link_to_non_member(&mut self, id: NodeId, address: SocketAddr, key: Option<Fingerprint>) {
-        let (address, has_capacity) = (address.to_string(), self.links.len() < MEMBERS_MAX + NON_MEMBER_LINKS_MAX);
+        let address = address.to_string();
+        let has_capacity = self.links.len() < MEMBERS_MAX + NON_MEMBER_LINKS_MAX;
         match self.links.get_mut(&id) {
             Some(link) if link.is_non_member && link.recipient != key => {
                 link.address = address;

@@ -54,7 +54,8 @@ impl Secrets {
 
     /// Returns the secret under which `mac` is the HMAC of `purpose` and `parts`, if there is one.
     pub fn verify(&self, purpose: &[u8], parts: &[&[u8]], mac: &[u8]) -> Option<MatchedSecret> {
-        let (secrets, message) = (self.current_keys(), [&[purpose], parts].concat().concat());
+        let secrets = self.current_keys();
+        let message = [&[purpose], parts].concat().concat();
         let index = secrets.iter().position(|secret| hmac::verify(secret, &message, mac).is_ok())?;
         Some(MatchedSecret { key: secrets[index].clone(), is_first: index == 0 })
     }

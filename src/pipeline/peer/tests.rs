@@ -59,7 +59,8 @@ struct Node {
 impl Node {
     /// Creates the stage. Its channel to the order stage holds `capacity` messages.
     fn new(capacity: usize) -> Node {
-        let ((_, rx), (tx, events)) = (channel(8), channel(capacity));
+        let (_, rx) = channel(8);
+        let (tx, events) = channel(capacity);
         Node { peers: Peers::new(member_id(1), CLUSTER, PEER_STATE, rx, tx), events, net: FakeNet::default() }
     }
 
@@ -72,7 +73,8 @@ impl Node {
     }
 
     fn accept_with(&mut self, slot: u32, identity: Option<Identity>) {
-        let (from, identity) = (ADDRESS.parse().unwrap(), identity.map(Arc::new));
+        let from = ADDRESS.parse().unwrap();
+        let identity = identity.map(Arc::new);
         self.on_net(NetEvent::Accepted { conn: conn(slot), listener: Listener::PEERS, from, identity });
     }
 
@@ -123,7 +125,9 @@ impl Node {
 
 /// The hello of node `id` to node 1.
 pub(super) fn hello(id: u8, connection_seq: u64) -> Hello {
-    let (cluster, from, peer_state) = (CLUSTER, member_id(id), PEER_STATE);
+    let cluster = CLUSTER;
+    let from = member_id(id);
+    let peer_state = PEER_STATE;
     Hello { cluster, from, to: NodeId(1), peer_state, connection_seq, address: None, nonce: None, signature: None }
 }
 
@@ -279,7 +283,8 @@ fn the_member_list_is_sent_once_and_requires_the_secret() {
 
 #[test]
 fn a_lookup_reports_the_keys_at_the_dialled_address() {
-    let (mut caller, mut callee) = (Node::new(64), Node::new(64));
+    let mut caller = Node::new(64);
+    let mut callee = Node::new(64);
     caller.peers.set_secrets(secrets(SECRET, false));
     callee.peers.set_secrets(secrets(SECRET, false));
     callee.peers.set_signing_key(Some(dir_key(2)), [1; 32]);
@@ -308,7 +313,8 @@ fn a_lookup_reports_the_keys_at_the_dialled_address() {
 #[test]
 fn admin_responses_are_relayed_to_other_nodes() {
     let mut node = Node::new(64);
-    let ((request, mut queries), (mut responses, response_rx)) = (channel(2), channel(2));
+    let (request, mut queries) = channel(2);
+    let (mut responses, response_rx) = channel(2);
     node.peers.set_mailbox(Mailbox { requests: request, responses: response_rx });
     node.accept(1);
     let query = PeerQuery::Page("node".into()).encode();
@@ -423,20 +429,23 @@ fn only_admin_commands_from_members_are_executed() {
     const COMMAND: &str = "order DELETE /member/2";
     for secret in [None, Some(secrets(SECRET, false))] {
         let mut node = Node::new(64);
-        let ((request, mut commands), (_responses, response_rx)) = (channel(2), channel(2));
+        let (request, mut commands) = channel(2);
+        let (_responses, response_rx) = channel(2);
         node.peers.set_mailbox(Mailbox { requests: request, responses: response_rx });
         secret.iter().for_each(|secret| node.peers.set_secrets(secret.clone()));
         node.register_keys(2);
         let command = PeerQuery::Page(COMMAND.into());
         let mut send_query = |slot, key: Option<u8>, signed: &PeerQuery, callee| {
             node.connect(slot, &command.encode());
-            let (nonce, key) = (node.take_nonce(), key.map(dir_key));
+            let nonce = node.take_nonce();
+            let key = key.map(dir_key);
             node.complete_send(slot);
             node.receive(slot, &signed.challenge_response(callee, &nonce, secret.as_ref(), key.as_deref()));
             let rejection = node.net.sent.pop().map(|(_, sent)| decode_response(&sent).unwrap().unwrap().to_vec());
             (commands.try_recv().map(|(_, request)| request.signer), rejection.is_some())
         };
-        let (local_id, other_query) = (NodeId(1), PeerQuery::Page("node".into()));
+        let local_id = NodeId(1);
+        let other_query = PeerQuery::Page("node".into());
         assert_eq!(send_query(1, Some(2), &command, local_id), (Some(Some(NodeId(2))), false), "a member");
         assert_eq!(send_query(2, Some(3), &command, local_id), (None, true), "a removed member");
         assert_eq!(send_query(3, None, &command, local_id), (None, true), "no key");
@@ -518,7 +527,8 @@ fn non_members_have_limited_connections_and_memory() {
 #[test]
 fn a_hello_for_a_non_member_cannot_be_relayed_to_another_node() {
     for (caller_key, is_accepted) in [(Some(3), false), (None, false), (Some(1), true)] {
-        let (mut leader, mut joiner) = (Node::new(64), Node::new(64));
+        let mut leader = Node::new(64);
+        let mut joiner = Node::new(64);
         leader.peers.member_id = member_id(2);
         leader.peers.auth.key = Some(dir_key(2));
         let fingerprint = caller_key.map(|id| dir_key(id).fingerprint());

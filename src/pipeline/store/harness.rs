@@ -57,7 +57,8 @@ impl Harness {
             open(&mut disk, params, ExpectedOwner::default(), 0).unwrap();
         let last_header = log.slots().last().and_then(|slot| slot.header);
         let chain = last_header.map_or(log.start().chain, |header| header.chain);
-        let (next_index, durable) = (log.last_index().next(), log.durable());
+        let next_index = log.last_index().next();
+        let durable = log.durable();
         let (tx, store_rx) = channel(64);
         let (store_tx, rx) = channel(64);
         let store = Store::new(log, store_rx, store_tx);

@@ -41,7 +41,8 @@ impl DiskOps {
 
     /// Removes a completed operation. Returns `None` for a stale token.
     pub fn take(&mut self, token: u64) -> Option<Op> {
-        let (slot, generation) = (token as u32, (token >> 32) as u32);
+        let slot = token as u32;
+        let generation = (token >> 32) as u32;
         let entry = self.slots.get_mut(slot as usize).filter(|entry| entry.0 == generation)?;
         let op = entry.1.take()?;
         entry.0 = entry.0.wrapping_add(1);

@@ -46,7 +46,8 @@ impl Pacer {
     /// How many more bytes the log may append now. As the checkpoint progresses, the log may use from 1/8 up to 7/8 of each limit
     /// that `budgets` returns. The last eighth is kept for the time until a majority has a checkpoint.
     pub fn log_allowance(&self, log_used_bytes: u64) -> u64 {
-        let (written_bytes, total_bytes) = (u128::from(self.written_bytes), u128::from(self.total_bytes));
+        let written_bytes = u128::from(self.written_bytes);
+        let total_bytes = u128::from(self.total_bytes);
         // Ignore a limit of zero, which would block all appends. A full log still has reserved segments, and
         // `ensure_spare_segment` governs their use.
         let active_budgets =
@@ -78,7 +79,9 @@ mod tests {
     /// and the disk can write one extent. Returns (duration in ms, MiB of log, longest gap between appends in ms).
     fn simulate_checkpoint(bytes_per_ms: u64) -> (u64, u64, u64) {
         let mut pacer = Pacer::new(1, 128 * MIB, Some(64 * MIB), 0, 4096 * MIB);
-        let (mut ms, mut last_append_ms, mut longest_stall_ms) = (0, 0, 0);
+        let mut ms = 0;
+        let mut last_append_ms = 0;
+        let mut longest_stall_ms = 0;
         while pacer.written_bytes < 128 * MIB {
             ms += 1;
             if pacer.log_allowance(pacer.appended_bytes) > 0 {

@@ -85,7 +85,8 @@ impl Store {
         }
         match start {
             Some((file, page)) => {
-                let (op, offset) = (Op::Fetch(fetch.id), u64::from(page) * PAGE as u64);
+                let op = Op::Fetch(fetch.id);
+                let offset = u64::from(page) * PAGE as u64;
                 self.ops.read(op, File::Segment(file), offset, run_bytes, disk);
             }
             None => {

@@ -87,7 +87,9 @@ impl Store {
             self.advance_durable();
             self.outbox.push_back(StoreOut::Repaired { index });
             // Report the durable index again, because the order stage lowered its own copy when it learned of the damage.
-            let (epoch, up_to, used_bytes) = (self.writer_epoch, self.log.durable, self.log.used_bytes());
+            let epoch = self.writer_epoch;
+            let up_to = self.log.durable;
+            let used_bytes = self.log.used_bytes();
             self.outbox.push_back(StoreOut::Durable { epoch, up_to, used_bytes });
         }
     }

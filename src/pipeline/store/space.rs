@@ -22,8 +22,10 @@ impl Store {
     /// Creates the next segment before it is needed, and reports whether the log can take more writes.
     pub(super) fn ensure_spare_segment(&mut self, now: Nanos, disk: &mut impl Disk) {
         let (_, free_segments) = self.log.segment_counts();
-        let (file_count, params) = (self.log.next_file(), *self.log.params());
-        let (reserved_segments, is_at_limit) = (params.reserved_segments as usize, file_count >= params.files_max());
+        let file_count = self.log.next_file();
+        let params = *self.log.params();
+        let reserved_segments = params.reserved_segments as usize;
+        let is_at_limit = file_count >= params.files_max();
         if is_at_limit && free_segments > 0 {
             self.space.retry_at = None; // No more segments are needed.
         }

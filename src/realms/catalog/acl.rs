@@ -90,7 +90,9 @@ impl Catalog {
         let record = self.state.copy_record(TableId::Grants, &acl_key(kind, &id));
         let old_grant = record.as_deref().and_then(Grant::open);
         let name_owner = self.state.grant_id_by_name(kind, requested_grant.name);
-        let (index, now, wall_ms) = (self.execution.index, self.execution.now.0, self.execution.wall_ms);
+        let index = self.execution.index;
+        let now = self.execution.now.0;
+        let wall_ms = self.execution.wall_ms;
         let new_grant = match (verb, old_grant) {
             (Verb::Delete, _) => {
                 self.delete_grant(kind, &id);

@@ -75,7 +75,8 @@ pub fn max_number(table: &Table, prefix: &[u8]) -> u64 {
 /// The largest number among the keys that are prefixes of `key`.
 pub fn max_number_of_prefixes(table: &Table, key: &[u8]) -> u64 {
     let target = forward_key(key);
-    let (mut prefix_len, mut max) = (1, 0);
+    let mut prefix_len = 1;
+    let mut max = 0;
     // Each lookup skips the prefixes that the table cannot contain.
     while let Some(prefix) = target.get(..prefix_len)
         && let Some((found_key, value)) = table.first_from(prefix)

@@ -29,7 +29,8 @@ impl Catalog {
     }
 
     pub(super) fn set_autopilot_config(&mut self, verb: Verb, config: AutopilotConfig<'_>) -> bool {
-        let (index, old_config) = (self.execution.index, self.state.autopilot_config());
+        let index = self.execution.index;
+        let old_config = self.state.autopilot_config();
         if verb == Verb::Cas && old_config.map_or(1, |old_config| old_config.modify) != config.modify {
             return false;
         }

@@ -85,7 +85,8 @@ impl Usage {
         let record_count = || match *op {
             Op::Key(Verb::DeleteTree, prefix, _) => state.table(TableId::Keys).count_prefix(prefix),
             Op::Key(Verb::Lock, key, entry) => {
-                let (locks, session) = (state.table(TableId::SessionLocks), entry.session.unwrap_or_default());
+                let locks = state.table(TableId::SessionLocks);
+                let session = entry.session.unwrap_or_default();
                 if locks.contains(&[&session[..], key].concat()) {
                     0
                 } else {
@@ -118,7 +119,8 @@ impl Usage {
         prefix: &[u8],
         results: &mut Vec<u8>,
     ) -> Result<(), OpError> {
-        let (mut visible_key_count, mut next_key) = (0, Some(Vec::new()));
+        let mut visible_key_count = 0;
+        let mut next_key = Some(Vec::new());
         while let Some(from) = next_key.take() {
             // Each view frees the evicted leaves that it has read.
             let view = state.view();

@@ -104,7 +104,8 @@ impl Authorizer<'_> {
 
     /// Requires write permission on all keys with this prefix.
     fn require_prefix_write(&self, prefix: &[u8]) -> Result<(), String> {
-        let (resource, access) = (Resource::Key, Access::ToWrite);
+        let resource = Resource::Key;
+        let access = Access::ToWrite;
         let is_allowed = self.decide(resource, access, || level_for_prefix(self.rules(), resource, prefix));
         if is_allowed { Ok(()) } else { Err(self.denied_error(resource, access, prefix)) }
     }
@@ -133,7 +134,8 @@ impl State {
     /// the realm's reply. Skips an operation if an earlier operation may change the required permission. The realm checks skipped
     /// operations when it applies the command.
     pub fn denials(&self, payload: &[u8]) -> Vec<u8> {
-        let (mut fields, mut errors) = (FieldReader(payload), Vec::new());
+        let mut fields = FieldReader(payload);
+        let mut errors = Vec::new();
         let Some((flags, caller @ Some(_))) = ops::take_header(&mut fields) else { return errors };
         let Ok(authorizer) = self.authorizer(caller) else { return errors };
         let mut has_changed = false;

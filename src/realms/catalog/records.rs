@@ -25,8 +25,10 @@ const HAS_SESSION_BIT: u64 = 1 << 63;
 impl<'a> Entry<'a> {
     pub fn open(record: &'a [u8]) -> Option<Entry<'a>> {
         let mut fields = FieldReader(record);
-        let (create, modify) = (fields.number()?, fields.number()?);
-        let (lock_index, flags) = (fields.number()?, fields.number()?);
+        let create = fields.number()?;
+        let modify = fields.number()?;
+        let lock_index = fields.number()?;
+        let flags = fields.number()?;
         let session = if lock_index & HAS_SESSION_BIT != 0 { Some(fields.array()?) } else { None };
         Some(Entry { create, modify, lock_index: lock_index & !HAS_SESSION_BIT, flags, session, value: fields.0 })
     }

@@ -53,7 +53,8 @@ impl Catalog {
     /// Applies `ops::STAGE_RESTORE`.
     pub(super) fn stage_restore(&mut self, payload: &[u8], effects: &mut Effects) {
         let mut fields = FieldReader(payload);
-        let (restore_id, slice_number) = (fields.number().unwrap_or(0), fields.number().unwrap_or(0));
+        let restore_id = fields.number().unwrap_or(0);
+        let slice_number = fields.number().unwrap_or(0);
         let staging_table = self.state.table_mut(TableId::RestoreStaging);
         if slice_number == 0 {
             *staging_table = Table::new();
@@ -73,7 +74,8 @@ impl Catalog {
     /// Applies `ops::RESTORE`. `is_resumed` is true after the first turn.
     pub(super) fn restore_all(&mut self, payload: &[u8], is_resumed: bool, effects: &mut Effects) -> Progress {
         let mut fields = FieldReader(payload);
-        let (restore_id, last_index) = (fields.number().unwrap_or(0), fields.number().unwrap_or(0));
+        let restore_id = fields.number().unwrap_or(0);
+        let last_index = fields.number().unwrap_or(0);
         if !is_resumed {
             if self.state.table(TableId::RestoreStaging).get(RESTORE_ID_KEY) != Some(&restore_id.to_le_bytes()[..]) {
                 self.end_command(effects);
@@ -117,7 +119,8 @@ impl Catalog {
     /// remains.
     pub(super) fn schedule_staged_slice(&mut self, staging_table: &mut Table) -> Option<()> {
         let (key, ops) = staging_table.first_from(b"o")?;
-        let (key, ops) = (key.to_vec(), ops.to_vec());
+        let key = key.to_vec();
+        let ops = ops.to_vec();
         staging_table.remove(&key);
         if key.starts_with(b"o") {
             self.execution.push_step(Step::Replay { ops, offset: 0 });
@@ -156,7 +159,8 @@ impl CatalogImporter {
     /// Applies the added operations and returns the catalog. `last_index` is the highest index of the source system.
     pub fn finish(mut self, last_index: u64) -> Catalog {
         let payload = [0, last_index].map(u64::to_le_bytes).concat();
-        let (mut effects, mut is_resumed) = (Effects::default(), false);
+        let mut effects = Effects::default();
+        let mut is_resumed = false;
         self.catalog.begin_command(&ApplyContext::default());
         while self.catalog.restore_all(&payload, is_resumed, &mut effects) == Progress::Pending {
             is_resumed = true;

@@ -39,7 +39,8 @@ impl Catalog {
                 return Err(format!("Check '{check}' is in critical state"));
             }
         }
-        let (create, modify) = (self.execution.create_index_for(None), self.execution.index);
+        let create = self.execution.create_index_for(None);
+        let modify = self.execution.index;
         let session = Session { create, modify, renewed_at: self.execution.now.0, ..requested_session };
         self.state.put(TableId::Sessions, &id, &session.encode());
         for check in std::iter::once("").chain(requested_session.check_ids()) {

@@ -140,7 +140,8 @@ impl State {
     /// The length of the longest prefix that `key` shares with an existing key.
     pub fn longest_shared_prefix(&self, key: &[u8]) -> usize {
         let keys = self.table(TableId::Keys);
-        let (mut low, mut high) = (0, key.len() + 1);
+        let mut low = 0;
+        let mut high = key.len() + 1;
         while low + 1 < high {
             let prefix = &key[..usize::midpoint(low, high)];
             match keys.first_from(prefix) {
@@ -256,7 +257,8 @@ impl State {
 
     /// Finds the prepared query with this name. If there is none, finds the template whose name is the longest prefix of `name`.
     pub fn query_by_name(&self, name: &str) -> Option<(Id, Query<'_>)> {
-        let (table, template_key) = (self.table(TableId::QueryIndex), topic_key(b't', name));
+        let table = self.table(TableId::QueryIndex);
+        let template_key = topic_key(b't', name);
         let mut prefixes = (1..=template_key.len()).rev().map(|end| &template_key[..end]);
         let id = table.get(&topic_key(b'n', name)).or_else(|| prefixes.find_map(|prefix| table.get(prefix)))?;
         let id = id.try_into().ok()?;
@@ -287,7 +289,8 @@ impl State {
             return self.tables.iter().all(Table::is_empty).then_some(());
         };
         let mut fields = FieldReader(record);
-        let (index, reaped_index) = (fields.number()?, fields.number()?);
+        let index = fields.number()?;
+        let reaped_index = fields.number()?;
         let topic_indexes = std::array::from_fn(|_| fields.number().unwrap_or(0));
         self.index = index;
         self.reaped_index = reaped_index;

@@ -254,7 +254,8 @@ fn a_query_that_arrives_between_two_turns_is_reevaluated_after_the_command() {
     }
     let mut payload = vec![0, 0];
     key_op(Verb::DeleteTree, "a/", "").write(&mut payload);
-    let (command, mut effects) = (catalog_command(WRITE, &payload), Effects::new(true));
+    let command = catalog_command(WRITE, &payload);
+    let mut effects = Effects::new(true);
     assert_eq!(harness.apply_turn(&command, &mut effects), ApplyResult::Pending);
     assert_eq!(harness.machine.catalog_view(&[QUERY_AND_WATCH]).entries(b"a/", b"").count(), 1_000);
     while harness.apply_turn(&command, &mut effects) == ApplyResult::Pending {}
@@ -271,7 +272,8 @@ fn a_long_command_takes_many_turns_but_appears_atomic() {
     }
     let mut payload = vec![0, 0];
     key_op(Verb::DeleteTree, "t/", "").write(&mut payload);
-    let (mut effects, mut turns) = (Effects::new(true), 0);
+    let mut effects = Effects::new(true);
+    let mut turns = 0;
     while harness.apply_turn(&catalog_command(WRITE, &payload), &mut effects) == ApplyResult::Pending {
         turns += 1;
         assert_eq!(harness.state().entries(b"t/", b"").count(), 2000);
@@ -303,7 +305,8 @@ fn a_snapshot_restores_the_whole_state() {
     let mut harness = Harness::new();
     harness.write(&[service_op("w1"), check_op("c", "w1", "passing")]);
     harness.write(&[session_op(1, 0, 0), lock_op(Verb::Lock, "a", 1)]);
-    let (digest, index) = (harness.machine.digest(), harness.state().index());
+    let digest = harness.machine.digest();
+    let index = harness.state().index();
     let mut restored_catalog = Catalog::default();
     for (to, from) in restored_catalog.tables_mut().iter_mut().zip(&harness.state().tables) {
         *to = from.view();
@@ -319,7 +322,8 @@ fn a_snapshot_restores_the_whole_state() {
 #[test]
 fn an_unrefreshed_check_turns_critical_and_its_service_is_eventually_removed() {
     let mut harness = Harness::new();
-    let (ttl, deregister_after) = (10 * SECOND, 60 * SECOND);
+    let ttl = 10 * SECOND;
+    let deregister_after = 60 * SECOND;
     let check =
         Check { id: "c", service: "w1", status: "passing", output: "fine", ttl, deregister_after, ..Check::default() };
     harness.write(&[service_op("w1"), Op::Check(Verb::Set, "n1", check)]);

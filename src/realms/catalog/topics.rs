@@ -78,7 +78,8 @@ impl<'a> Notification<'a> {
     pub fn decode_all(changes: &'a [u8]) -> impl Iterator<Item = Notification<'a>> {
         let mut fields = FieldReader(changes);
         std::iter::from_fn(move || {
-            let (tag, name) = (fields.byte()?, fields.bytes()?);
+            let tag = fields.byte()?;
+            let name = fields.bytes()?;
             Some(match tag {
                 0x80 => Notification::Node(name),
                 0x81 => Notification::Service(name),

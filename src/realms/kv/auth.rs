@@ -370,7 +370,8 @@ impl Kv {
             return self.auth.list(&op, out);
         }
         // As in etcd, enabling authentication does not raise the auth revision.
-        let (scope, raises_revision) = (op.scope(&self.auth), !matches!(op, AuthOp::Enable { .. }));
+        let scope = op.scope(&self.auth);
+        let raises_revision = !matches!(op, AuthOp::Enable { .. });
         if self.auth_mut().apply_change(op)? {
             self.auth_mut().settings.revision += u64::from(raises_revision);
             self.store_auth_change(scope);
@@ -380,8 +381,8 @@ impl Kv {
 
     /// Writes the changed auth records to the `META` table, and recomputes the merged permissions of the affected users.
     fn store_auth_change(&mut self, scope: ChangeScope) {
-        let (Auth { settings, users, roles, permissions }, table) =
-            (Arc::make_mut(&mut self.auth), &mut self.store.tables[META]);
+        let Auth { settings, users, roles, permissions } = Arc::make_mut(&mut self.auth);
+        let table = &mut self.store.tables[META];
         match scope {
             ChangeScope::User { name, old_id } => {
                 permissions.remove(&old_id);
@@ -408,7 +409,8 @@ impl Kv {
 
     /// Rewrites all auth records in the table.
     pub(super) fn store_auth(&mut self) {
-        let (auth, table) = (&self.auth, &mut self.store.tables[META]);
+        let auth = &self.auth;
+        let table = &mut self.store.tables[META];
         let stored_keys: Vec<Vec<u8>> =
             table.ascend(std::ops::Bound::Included(&[tag::SETTINGS])).map(|(key, _)| key.to_vec()).collect();
         for old_key in stored_keys.iter().filter(|old_key| matches!(old_key[0], tag::USER | tag::ROLE)) {

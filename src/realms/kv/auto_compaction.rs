@@ -101,7 +101,9 @@ mod tests {
 
     /// Simulates one revision per minute. Returns the minute and revision of each compaction.
     fn compactions(retention: Retention, minutes: u64) -> Vec<(u64, u64)> {
-        let (mut compactor, mut compact_revision, mut results) = (AutoCompactor::new(retention), 0, Vec::new());
+        let mut compactor = AutoCompactor::new(retention);
+        let mut compact_revision = 0;
+        let mut results = Vec::new();
         for minute in 0..minutes {
             compactor.advance(Nanos(7 + minute * MINUTE), minute + 1);
             if let Some(target_revision) = compactor.due_revision().filter(|revision| *revision > compact_revision) {

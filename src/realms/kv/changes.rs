@@ -181,7 +181,8 @@ impl Store {
     /// Reads what the walk's next step needs from the disk, and may lower `visits` to match. Returns false while some of that data
     /// is being repaired.
     fn load_next_step(&self, cursor: &mut HistoryCursor, visits: &mut usize) -> bool {
-        let (keys, history) = (&self.tables[KEYS], &self.history);
+        let keys = &self.tables[KEYS];
+        let history = &self.history;
         match cursor.phase {
             Phase::Begin => true,
             Phase::ScanKeys(ref from) | Phase::EmitDeletions(.., ref from) => {
@@ -311,7 +312,8 @@ impl Store {
                         };
                         continue;
                     }
-                    let (revision, key) = (next_position(last, change.revision), change.key);
+                    let revision = next_position(last, change.revision);
+                    let key = change.key;
                     cursor.phase = Phase::EmitChanges(position + 1, revision);
                     if change.is_deletion {
                         visitor(&KeyChange::deletion(revision, key, change.previous()));

@@ -36,7 +36,8 @@ impl Store {
     /// A block of the history that is known to hold no deletions is freed without being read. Its changes must still count, or
     /// replicas would diverge, because a replica that has loaded the history from a snapshot has to read that block.
     fn free_history(&mut self, Freeing { remaining, weight, below_revision }: &mut Freeing) -> Option<bool> {
-        let (mut is_done, is_paged) = (false, self.is_paged());
+        let mut is_done = false;
+        let is_paged = self.is_paged();
         while *remaining > 0 && !is_done {
             let number = self.first_unfreed_change;
             if let Some((count, bytes)) =

@@ -52,7 +52,8 @@ impl Kv {
         if self.limits.atomic_records_max == 0 {
             return Ok(());
         }
-        let (mut total_cost, mut tombstone_count) = (execution.atomic_records, self.store.tombstones.len());
+        let mut total_cost = execution.atomic_records;
+        let mut tombstone_count = self.store.tombstones.len();
         for item in &execution.plan {
             let delete = match (item, op) {
                 (PlanItem::Delete, ArchivedOp::Delete(delete)) => delete,
@@ -203,7 +204,8 @@ impl Kv {
         let with_previous = delete.flags.to_native() & flag::PREV_KV != 0;
         let from = execution.scan.as_mut().and_then(|scan| scan.next_key.take());
         let mut keys: Vec<Vec<u8>> = Vec::new();
-        let (mut stop_key, mut value_bytes) = (None, 0);
+        let mut stop_key = None;
+        let mut value_bytes = 0;
         let range = (from.as_deref().unwrap_or(&delete.key), delete.end.as_slice());
         // Collect the keys first, because the table cannot change during a scan.
         let next = self.store.scan(range, LATEST, visits, |key, version| {
@@ -215,7 +217,8 @@ impl Kv {
             value_bytes += version.value().len();
             true
         });
-        let (mut copy_cost, mut rest) = (0, keys.iter());
+        let mut copy_cost = 0;
+        let mut rest = keys.iter();
         while copy_cost < VISITS_PER_TURN
             && let Some(key) = rest.next()
         {
@@ -249,7 +252,8 @@ impl Kv {
         // Deleting a key detaches it, so each turn can start at the lease's first key.
         let attachments = self.store.tables[LEASE_KEYS].scan_prefix(&lease_prefix).take(DELETES_PER_TURN);
         let keys: Vec<_> = attachments.map(|(key, _)| key.to_vec()).collect();
-        let (mut copy_cost, mut rest) = (0, keys.iter());
+        let mut copy_cost = 0;
+        let mut rest = keys.iter();
         while copy_cost < VISITS_PER_TURN
             && let Some(key) = rest.next()
         {

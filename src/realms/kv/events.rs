@@ -119,7 +119,9 @@ impl EventWriter<'_> {
 
     /// Writes a tombstone's events from number `first` on. Returns the number of the first event that is left for the next query.
     fn write_deletions(&mut self, tombstone: &Tombstone, first: u64, visits: &mut usize) -> u64 {
-        let (store, request, mut full_at_key) = (self.store, self.request, None);
+        let store = self.store;
+        let request = self.request;
+        let mut full_at_key = None;
         let Some((mut position, from)) = tombstone.resume_point(request, first) else { return tombstone.key_count };
         let next_key = store.scan_deleted(tombstone, &from, visits, |key, version| {
             if self.out.len() >= self.len_limit {
@@ -153,7 +155,8 @@ impl EventWriter<'_> {
 
     /// Writes the events from this position on. Returns the position of the next event, unless the reply has all of them.
     fn write_from(&mut self, start_revision: u64, mut sub_revision: u32, visits: &mut usize) -> Option<(u64, u32)> {
-        let (store, initial_budget) = (self.store, *visits);
+        let store = self.store;
+        let initial_budget = *visits;
         let (first_change, mut passed_events) = store.find_event(start_revision, sub_revision);
         // Later revisions belong to an unfinished command.
         for (number, change) in store.changes(first_change).take_while(|(_, change)| change.revision <= store.revision)

@@ -127,7 +127,8 @@ impl Kv {
             execution.has_omitted_events = true; // An earlier command began this revision, and its events were not kept.
         }
         for change in &changes {
-            let ((revision, sub_revision), record) = (change.revision, change.record);
+            let (revision, sub_revision) = change.revision;
+            let record = change.record;
             if sub_revision == 0 {
                 self.commit(&mut execution, effects);
                 execution.reset(0);

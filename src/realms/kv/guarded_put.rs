@@ -92,7 +92,8 @@ impl Kv {
     pub(super) fn update(&mut self, command: &Command<'_>, effects: &mut Effects) -> Progress {
         let mut execution = self.execution.take().unwrap_or_else(|| self.begin_execution());
         let request = GuardedPut::parse(command.payload).ok_or(Status::Malformed);
-        let (user, mut visits) = (command.envelope.principal, VISITS_PER_TURN);
+        let user = command.envelope.principal;
+        let mut visits = VISITS_PER_TURN;
         match request.and_then(|request| self.execute_guarded_put(user, &request, &mut execution, &mut visits, effects))
         {
             Ok(Progress::Pending) => {

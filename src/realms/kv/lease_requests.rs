@@ -17,7 +17,8 @@ impl Kv {
     /// Leader only: answers a request that arrived at the cluster time `now`. After any status but `Ok`, the sender must use the log.
     /// Subtracts the cost from `visits`.
     pub fn serve_lease_request(&mut self, request: &[u8], now: Nanos, visits: &mut usize) -> Vec<u8> {
-        let (mut out, mut check_visits) = (Vec::new(), 2 * VISITS_PER_TURN);
+        let mut out = Vec::new();
+        let mut check_visits = 2 * VISITS_PER_TURN;
         let start = reply::begin(&mut out);
         let result = self.move_state.admit(0).and_then(|()| match request.split_first() {
             Some((&RENEW, renewals)) => {

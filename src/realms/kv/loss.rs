@@ -76,14 +76,17 @@ impl Kv {
         }
         let store = &mut self.store;
         for LostRange { keys, .. } in dropped_ranges {
-            let (tombstones, end) = (store.tombstones.clone(), (!keys.end.is_empty()).then_some(&keys.end[..]));
+            let tombstones = store.tombstones.clone();
+            let end = (!keys.end.is_empty()).then_some(&keys.end[..]);
             for (range, tombstone) in tombstones.split(ScanRange { from: &keys.start, end, reverse: false }) {
                 let keys =
                     Vec::from_iter(tombstone.into_iter().flat_map(|tombstone| store.indexed_keys(tombstone, range)));
                 keys.iter().for_each(|key| store.index_key(key, false));
             }
         }
-        (store.live_keys, store.live_bytes, store.deleted_keys) = (0, 0, Table::new());
+        store.live_keys = 0;
+        store.live_bytes = 0;
+        store.deleted_keys = Table::new();
         store.tables[KEYS].for_each_record(|key, record| match split_record(record) {
             (change, version) if version.is_live() => {
                 store.live_keys += u64::from(store.tombstones.covering(key, change).is_none());

@@ -249,7 +249,8 @@ impl Kv {
         if bytes == 0 || self.level < STORAGE_LEVEL {
             return Ok(());
         }
-        let (table, now) = (&mut self.store.tables[META], self.applied_at);
+        let table = &mut self.store.tables[META];
+        let now = self.applied_at;
         let stored_time =
             table.get(COPY_TIME_KEY).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_le_bytes(*bytes));
         // A restore can set the cluster time back.

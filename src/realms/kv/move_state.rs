@@ -243,7 +243,8 @@ impl Kv {
     /// Returns the revision below which history may be freed. If the history kept for the source has nearly reached the history's
     /// maximum size, gives up that history, which makes a rollback impossible.
     pub(super) fn freeable_revision(&mut self) -> u64 {
-        let (compacted, next) = (self.store.compact_revision, self.move_state.replicated_revision + 1);
+        let compacted = self.store.compact_revision;
+        let next = self.move_state.replicated_revision + 1;
         if !self.move_state.is_reverse_replicating() || next >= compacted {
             return compacted;
         }

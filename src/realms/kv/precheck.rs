@@ -21,7 +21,8 @@ impl Kv {
         query_budget: &mut QueryBudget,
         buffer: &'a mut Vec<u8>,
     ) -> Result<PrecheckResult<'a>, Status> {
-        let (user, payload) = (command.envelope.principal, command.payload);
+        let user = command.envelope.principal;
+        let payload = command.payload;
         let mut remaining_visits = VISITS_PER_TURN;
         // If `remaining_visits` runs out, the precheck passes, and the remaining leases are checked when the command is applied.
         // Only users with write permissions can use up that many visits.

@@ -87,15 +87,16 @@ impl<'a> Prefetcher<'a> {
         if range.end.is_empty() {
             return self.add_key(&range.key);
         }
-        let (limit, is_sorted_by_key) = (range.limit.to_native() as usize, range.sort == ArchivedSort::Key);
+        let limit = range.limit.to_native() as usize;
+        let is_sorted_by_key = range.sort == ArchivedSort::Key;
         let reverse = is_sorted_by_key && range.flags.to_native() & flag::DESCEND != 0;
         // The scan may visit more than `limit` records, because it skips keys that are deleted, filtered out or newer than its
         // revision.
         let deleted_count = count_records(&self.kv.store.deleted_keys, (&range.key, &range.end)) as usize;
         let is_limited = limit > 0 && is_sorted_by_key && !range.has_filters() && range.revision == 0;
         let record_count = if is_limited { VISITS_PER_TURN.min(limit + 1 + deleted_count) } else { VISITS_PER_TURN };
-        let (bounds, revision) =
-            (remaining_range(&range.key, &range.end, reverse, next_key), range.revision.to_native());
+        let bounds = remaining_range(&range.key, &range.end, reverse, next_key);
+        let revision = range.revision.to_native();
         match revision == 0 || revision >= self.kv.store.revision {
             true => self.add_range(bounds, reverse, record_count),
             false => self.add_records(ScanRange { reverse, ..scan_range(bounds) }, record_count),
@@ -115,7 +116,9 @@ impl<'a> Prefetcher<'a> {
 
     /// Requests the leaves for up to `max_keys` keys of a lease, starting at the key `from`.
     fn add_lease_keys(&mut self, lease: u64, from: &[u8], max_keys: usize) {
-        let (lease_prefix, start_key, kv) = (lease.to_be_bytes(), attachment_key(lease, from), self.kv);
+        let lease_prefix = lease.to_be_bytes();
+        let start_key = attachment_key(lease, from);
+        let kv = self.kv;
         let entries = kv.store.tables[LEASE_KEYS].ascend(Bound::Included(&start_key));
         for (key, _) in
             entries.take_while(|(key, _)| key.starts_with(&lease_prefix)).take(self.reserve_records(max_keys))
@@ -133,7 +136,8 @@ impl<'a> Prefetcher<'a> {
         if kv.store.history.last_lost_block().is_some() {
             self.is_exact = false;
         } else if kv.is_freeing_history {
-            let (history, first) = (&kv.store.history, kv.store.first_unfreed_change);
+            let history = &kv.store.history;
+            let first = kv.store.first_unfreed_change;
             // Read at most one evicted block, and none that is known to hold no deletion.
             let has_deletions = || history.skip_entries(first, 1, |_| true).is_none() && history.cache_entry(first);
             let limit = history.evicted_run_len(first).map_or(usize::MAX, |len| if has_deletions() { len } else { 0 });
@@ -210,7 +214,8 @@ impl Kv {
         if range.end.is_empty() || range.sort != ArchivedSort::Key {
             return VISITS_PER_TURN;
         }
-        let (limit, reverse) = (range.limit.to_native() as usize, range.flags.to_native() & flag::DESCEND != 0);
+        let limit = range.limit.to_native() as usize;
+        let reverse = range.flags.to_native() & flag::DESCEND != 0;
         let record_count =
             if limit > 0 && !range.has_filters() { VISITS_PER_TURN.min(limit + 1) } else { VISITS_PER_TURN };
         let range = ScanRange { from: &range.key, end: Some(&range.end[..]).filter(|end| *end != [0]), reverse };
@@ -221,7 +226,8 @@ impl Kv {
 
     pub(super) fn prefetch_command(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
         let mut prefetcher = Prefetcher::new(self, prefetch);
-        let (payload, user) = (command.payload, command.envelope.principal);
+        let payload = command.payload;
+        let user = command.envelope.principal;
         match command.envelope.kind {
             ops::WRITE => Write::open(payload).into_iter().for_each(|write| prefetcher.add_write(user, &write.ops)),
             ops::PUT => prefetcher.add_written_key(user, ops::PlainPut::parse_key(payload)),

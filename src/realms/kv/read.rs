@@ -69,12 +69,15 @@ impl RangeBuilder {
         out: &mut Vec<u8>,
     ) -> (ResumeKey, bool) {
         let flags = request.flags.to_native();
-        let (limit, is_sorted_by_key) = (request.limit.to_native(), request.sort == ArchivedSort::Key);
+        let limit = request.limit.to_native();
+        let is_sorted_by_key = request.sort == ArchivedSort::Key;
         let reverse = is_sorted_by_key && flags & flag::DESCEND != 0;
         let expected_records = if limit > 0 { limit } else { DEFAULT_PAGE_RECORDS };
         let needs_count = flags & (flag::COUNT | flag::COUNT_ONLY) != 0;
         // `full_at_key` is the key at which the reply became full. `count_from` is the key from which on keys are only counted.
-        let (mut full_at_key, mut count_from, reserved_visits) = (None, None, self.reserved_visits);
+        let mut full_at_key = None;
+        let mut count_from = None;
+        let reserved_visits = self.reserved_visits;
         let visit = |key: &[u8], version: Version<'_>| {
             if !matches_filters(request, &version) {
                 self.count += 1;
@@ -220,12 +223,14 @@ impl Kv {
         for word in [id, ttl_s, remaining_ms, 0] {
             out.extend_from_slice(&word.to_le_bytes());
         }
-        let (mut count, mut next_key) = (0u32, Vec::new());
+        let mut count = 0u32;
+        let mut next_key = Vec::new();
         if with_keys && self.execution.is_some() {
             // An unfinished command may be changing the lease's keys, so make the client retry.
             next_key = if from.is_empty() { vec![0] } else { from.to_vec() };
         } else if with_keys {
-            let (start_key, mut key) = (super::lease::attachment_key(id, from), Vec::new());
+            let start_key = super::lease::attachment_key(id, from);
+            let mut key = Vec::new();
             let attachments = self.store.tables[LEASE_KEYS].ascend(Bound::Included(&start_key));
             for (stored_key, _) in attachments.take_while(|(stored_key, _)| stored_key.starts_with(&id.to_be_bytes())) {
                 stored_key.copy_to(&mut key);
@@ -274,10 +279,12 @@ impl Kv {
         let start = reply::begin(out);
         let lease_count = self.store.tables[LEASES].len();
         let Store { compact_revision: compacted, live_keys, live_bytes, .. } = self.store;
-        let (history_bytes, total_bytes) = (self.history_bytes().0, self.store.size_bytes());
+        let history_bytes = self.history_bytes().0;
+        let total_bytes = self.store.size_bytes();
         let live_bytes = live_bytes - self.store.covered_bytes();
         let Maintenance { alarms, policy, downgrade } = &self.maintenance;
-        let (quota, downgrade) = (policy.quota, *downgrade);
+        let quota = policy.quota;
+        let downgrade = *downgrade;
         for word in [
             compacted,
             live_keys,

@@ -156,7 +156,9 @@ impl ReadView {
     /// Counts the keys of a range at the revision in `params`, usually without a scan. If `visits` runs out, also returns the key
     /// at which to continue, as `scan` does.
     pub fn count(&self, range: (&[u8], &[u8]), params: &RangeParams, visits: &mut usize) -> (u64, Option<Vec<u8>>) {
-        let (reverse, mut total_count, mut from) = (params.flags & flag::DESCEND != 0, 0, None::<Vec<u8>>);
+        let reverse = params.flags & flag::DESCEND != 0;
+        let mut total_count = 0;
+        let mut from = None::<Vec<u8>>;
         loop {
             let rest = super::remaining_range(range.0, range.1, reverse, from.as_deref());
             let step = self.with_store(|store| {

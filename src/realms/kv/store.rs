@@ -187,8 +187,13 @@ impl Store {
         metadata: Option<(u64, u64)>,
     ) -> Option<PreviousRef> {
         let change = self.history.end();
-        let (history, tombstones, mut covered_lease) = (&mut self.history, &*self.tombstones, 0);
-        let (mut previous, mut old_size_bytes, mut entry_bytes, mut was_deleted) = (None, 0, 0, false);
+        let history = &mut self.history;
+        let tombstones = &*self.tombstones;
+        let mut covered_lease = 0;
+        let mut previous = None;
+        let mut old_size_bytes = 0;
+        let mut entry_bytes = 0;
+        let mut was_deleted = false;
         self.tables[KEYS].put_with(table_key(key), &mut self.record_buf, |old, record| {
             let stored = old.map(split_record).filter(|(_, version)| version.is_live());
             let tombstone = stored.and_then(|(change, _)| tombstones.covering(key, change));
@@ -367,7 +372,8 @@ impl Store {
             }
             return None;
         }
-        let (range, point) = (ScanRange { reverse, ..scan_range((from, end)) }, ReadPoint::at(revision));
+        let range = ScanRange { reverse, ..scan_range((from, end)) };
+        let point = ReadPoint::at(revision);
         let mut key = match self.can_skip_covered(revision) {
             true => self.scan_records(self.uncovered_records(range), point, visits, visitor),
             false => self.scan_records(records_in(&self.tables[KEYS], range), point, visits, visitor),
@@ -401,7 +407,8 @@ impl Store {
         visits: &mut usize,
         mut visitor: impl FnMut(&[u8], Version<'_>) -> bool,
     ) -> ResumeKey {
-        let (mut key, initial_budget) = (Vec::new(), *visits);
+        let mut key = Vec::new();
+        let initial_budget = *visits;
         for (stored_key, record) in records {
             stored_key.copy_to(&mut key);
             if self.should_yield(*visits, initial_budget) {
@@ -441,7 +448,9 @@ impl Store {
             return None;
         }
         let current_count = self.count_keys(range).live;
-        let (mut created_count, mut deleted_count, mut steps) = (0, 0, 0);
+        let mut created_count = 0;
+        let mut deleted_count = 0;
+        let mut steps = 0;
         for entry in self.history.lifecycle_entries(self.first_change_at(revision.saturating_add(1))) {
             let change = Change::parse(entry);
             steps += 1;

@@ -111,7 +111,8 @@ fn clone_records(events: &[Rc<ModelRecord>]) -> Vec<ModelRecord> {
 
 /// Decodes event groups. Returns the events, and the previous version of the key for each event.
 fn decode_events(bytes: &[u8]) -> (Vec<ModelRecord>, Vec<Option<ModelRecord>>) {
-    let (mut events, mut previous_versions) = (Vec::new(), Vec::new());
+    let mut events = Vec::new();
+    let mut previous_versions = Vec::new();
     for group in EventGroup::decode_all(bytes) {
         let start_len = events.len();
         for record in Record::decode_all(group.bytes) {
@@ -153,13 +154,15 @@ fn digests(kv: &mut Kv) -> Vec<u128> {
 fn realm_matches_model() {
     for seed in 0..60 {
         let mut rng = Rng::new(seed);
-        let (mut kv, mut model) = (Kv::new(), Model::new());
+        let mut kv = Kv::new();
+        let mut model = Model::new();
         query_history(&kv, 0);
         // A second replica, which has no clients and is reloaded from snapshots. Its state must stay identical.
         let mut replica = Kv::new();
         for step in 0..400 {
             let op = random_op(&mut rng, &model);
-            let (revision, old_model) = (model.revision, model.clone());
+            let revision = model.revision;
+            let old_model = model.clone();
             let expected = model.apply(&op);
             let effects = apply(&mut kv, &op);
             let (result, reply_revision) = decode_result(&op, &effects.reply);
@@ -405,7 +408,8 @@ fn read_view_shows_the_state_at_its_creation() {
 /// An `UPDATE` command produces the same reply, events and state as the equivalent transaction.
 #[test]
 fn a_guarded_put_equals_its_transaction() {
-    let (mut rng, mut outcome_counts) = (Rng::new(11), [0; 2]);
+    let mut rng = Rng::new(11);
+    let mut outcome_counts = [0; 2];
     let [mut update_kv, mut txn_kv] = [Kv::new(), Kv::new()];
     let run = |kv: &mut Kv, kind, payload: &[u8]| {
         let (effects, turns) = apply_all_turns(kv, at_level(OLDEST_LEVEL), command(kind, payload));
@@ -443,7 +447,8 @@ fn a_guarded_put_equals_its_transaction() {
 
 #[test]
 fn a_renewal_needs_the_log_while_any_expiry_is_proposed() {
-    let (mut kv, now) = (Kv::new(), Nanos::from_millis(30_000));
+    let mut kv = Kv::new();
+    let now = Nanos::from_millis(30_000);
     let request = [&[lease_requests::RENEW][..], &7u64.to_le_bytes(), &[0; 8]].concat();
     let renew = |kv: &mut Kv| decode_reply(&kv.serve_lease_request(&request, now, &mut 0)).status;
     let log_renewal =

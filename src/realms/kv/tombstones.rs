@@ -121,7 +121,8 @@ impl Tombstones {
             bounds.extend(tombstone.end.iter().chain([&tombstone.start]).map(|key| (key.clone(), 1u128 << position)));
         }
         bounds.sort();
-        let (mut fragments, mut mask) = (Vec::new(), 0);
+        let mut fragments = Vec::new();
+        let mut mask = 0;
         for group in bounds.chunk_by(|a, b| a.0 == b.0) {
             group.iter().for_each(|(_, bit)| mask ^= bit);
             fragments.push((group[0].0.clone(), mask));
@@ -159,7 +160,8 @@ impl Tombstones {
 
     /// Splits a range into fragments, in the order of its scan. Returns each with the newest tombstone that contains it.
     pub fn split<'a>(&'a self, range: ScanRange<'a>) -> Vec<(ScanRange<'a>, Option<&'a Tombstone>)> {
-        let (mut parts, mut next_start) = (Vec::new(), Some(range.from));
+        let mut parts = Vec::new();
+        let mut next_start = Some(range.from);
         while let Some(from) = next_start {
             let (mask, end) = self.fragment(from);
             next_start = end.filter(|end| range.end.is_none_or(|range_end| *end < range_end));
@@ -175,7 +177,9 @@ impl Tombstones {
 impl Store {
     /// Deletes a range, in which `key_count` keys exist.
     pub fn add_tombstone(&mut self, revision: u64, range: ScanRange<'_>, key_count: u64, now: Nanos) {
-        let (change, start, end) = (self.history.end(), range.from.into(), range.end.map(Arc::from));
+        let change = self.history.end();
+        let start = range.from.into();
+        let end = range.end.map(Arc::from);
         let tombstone = Tombstone { change, revision, key_count, start, end, added_at: now, bookmarks: Arc::default() };
         tombstone.save(&mut self.tables[META]);
         self.tombstones = Tombstones::new([&self.tombstones[..], &[tombstone]].concat());
@@ -219,13 +223,16 @@ impl Store {
             }
             return;
         };
-        let (mut covered_keys, mut next_key, mut bytes) = (Vec::new(), None, 0);
+        let mut covered_keys = Vec::new();
+        let mut next_key = None;
+        let mut bytes = 0;
         for (count, (key, record)) in records_in(&self.tables[KEYS], tombstone.range()).enumerate() {
             if count == max_records || bytes >= VISITS_PER_TURN * BYTES_PER_VISIT {
                 next_key = Some(key.to_vec());
                 break;
             }
-            let (key, (change, version)) = (key.to_vec(), split_record(record));
+            let key = key.to_vec();
+            let (change, version) = split_record(record);
             bytes += key.len() + record.len();
             if change < tombstone.change {
                 covered_keys.push((key, version.lease()));

@@ -46,7 +46,8 @@ impl<'a> Change<'a> {
         let (header, rest) = entry.body.split_at(ENTRY_HEADER_BYTES);
         let key_len_field = u16::from_le_bytes([header[8], header[9]]);
         let (key, rest) = rest.split_at(usize::from(key_len_field & !(DELETION_FLAG | TOMBSTONE_FLAG)));
-        let (is_deletion, has_tombstone) = (key_len_field & DELETION_FLAG != 0, key_len_field & TOMBSTONE_FLAG != 0);
+        let is_deletion = key_len_field & DELETION_FLAG != 0;
+        let has_tombstone = key_len_field & TOMBSTONE_FLAG != 0;
         let (deleted_by, previous) = match rest.split_first_chunk() {
             Some((number, previous)) if has_tombstone => (Some(u64::from_le_bytes(*number)), previous),
             _ => (None, rest),
@@ -108,7 +109,9 @@ impl<'a> Version<'a> {
     }
 
     pub fn record(&self, key: &'a [u8]) -> Record<'a> {
-        let (mod_revision, create_revision, version) = (self.mod_revision(), self.create_revision(), self.version());
+        let mod_revision = self.mod_revision();
+        let create_revision = self.create_revision();
+        let version = self.version();
         Record { key, value: self.value(), mod_revision, create_revision, version, lease: self.lease(), flags: 0 }
     }
 
@@ -168,7 +171,8 @@ pub fn append_tombstone(history: &mut History, revision: u64) -> u64 {
 
 /// Like `append_change`, for a put that replaces a record which the tombstone `deleted_by` covers.
 pub fn append_recreation(history: &mut History, revision: u64, key: &[u8], deleted_by: u64, record: &[u8]) -> u64 {
-    let (header, (change, version)) = (entry_header(revision, key.len() as u16 | TOMBSTONE_FLAG), split_record(record));
+    let header = entry_header(revision, key.len() as u16 | TOMBSTONE_FLAG);
+    let (change, version) = split_record(record);
     history.push(Some(change), ChangeKind::Created, &[&header, key, &deleted_by.to_le_bytes(), version.0]) as u64
 }
 

@@ -334,9 +334,12 @@ impl Kv {
             true => REPLY_BYTES_MAX.saturating_sub(execution.dropped_bytes),
             false => builder.len_limit.min(REPLY_BYTES_MAX),
         };
-        let (initial_builder, initial_len, initial_visits) = (builder.clone(), effects.reply.len(), *visits);
+        let initial_builder = builder.clone();
+        let initial_len = effects.reply.len();
+        let initial_visits = *visits;
         let mut scan_step = || {
-            (*builder, *visits) = (initial_builder.clone(), initial_visits);
+            *builder = initial_builder.clone();
+            *visits = initial_visits;
             effects.reply.truncate(initial_len);
             builder.scan_step(&self.store, range, from.as_deref(), revision, visits, &mut effects.reply)
         };

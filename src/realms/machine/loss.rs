@@ -36,7 +36,8 @@ impl Machine {
         if range.is_history() {
             return Loss { range, neighbourhood: KeyRange::default(), owners: Vec::new(), blocks_cleanup: true };
         }
-        let (earlier_loss, keys) = (earlier_losses.iter().find(|loss| loss.range == range), &range.keys);
+        let earlier_loss = earlier_losses.iter().find(|loss| loss.range == range);
+        let keys = &range.keys;
         let (owners, blocks_cleanup) = match (earlier_loss, RealmId::from_byte(range.table[0])) {
             (Some(loss), _) => (loss.owners.clone(), loss.blocks_cleanup),
             (_, Some(RealmId::Kv)) => {

@@ -44,7 +44,8 @@ fn open_session(machine: &mut Machine, window: u16) -> u64 {
 /// Saves a snapshot of the machine and loads the snapshot into a new machine.
 fn reload(machine: &mut Machine) -> Machine {
     let digest = machine.digest();
-    let (mut encoder, mut loader) = (machine.freeze(Index(1)), Loader::new(Index(1)));
+    let mut encoder = machine.freeze(Index(1));
+    let mut loader = Loader::new(Index(1));
     loop {
         match encoder.advance(1_000) {
             EncodeStep::More => {}
@@ -134,7 +135,8 @@ fn a_window_may_be_used_out_of_order_and_with_gaps() {
         let mut machine = Machine::new();
         let window = rng.between(1, 9);
         let session = open_session(&mut machine, window as u16);
-        let (mut revisions_by_request, mut last_acknowledged) = (std::collections::BTreeMap::new(), 0);
+        let mut revisions_by_request = std::collections::BTreeMap::new();
+        let mut last_acknowledged = 0;
         let mut max_request = 0;
         for _ in 0..400 {
             // A client never sends beyond its window, but delayed copies of old requests may arrive.

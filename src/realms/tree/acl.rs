@@ -225,7 +225,8 @@ pub fn normalize(acl: Option<&[u8]>, ids: AuthIds<'_>, level: u16, out: &mut Vec
 pub fn write_masked(acl: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&acl[..4]);
     for entry in entries(acl) {
-        let (scheme, id) = (entry.scheme.unwrap_or_default(), entry.id.unwrap_or_default());
+        let scheme = entry.scheme.unwrap_or_default();
+        let id = entry.id.unwrap_or_default();
         match id.iter().position(|&b| b == b':') {
             Some(colon) if scheme == b"digest" => {
                 write_entry(out, entry.perms, scheme, &[&id[..colon], b":x"].concat())
@@ -283,7 +284,8 @@ fn is_valid(scheme: &[u8], id: &[u8]) -> bool {
 /// Whether `id` has the form `NAME` or `NAME[/HOST]@REALM`.
 fn is_principal(id: &[u8]) -> bool {
     let mut parts = id.split(|&b| b == b'@');
-    let (name, realm) = (parts.next().unwrap_or_default(), parts.next());
+    let name = parts.next().unwrap_or_default();
+    let realm = parts.next();
     realm.is_none_or(|realm| !realm.contains(&b'/') && name.iter().filter(|&&b| b == b'/').count() < 2)
         && parts.next().is_none()
 }
@@ -376,7 +378,8 @@ mod tests {
 
     #[test]
     fn sasl_acls_require_their_feature_level() {
-        let (sasl_acl, no_ids) = (encode_acl(&[(1, "sasl", "bob"), (3, "sasl", "zk/host@REALM")]), id_set(&[]));
+        let sasl_acl = encode_acl(&[(1, "sasl", "bob"), (3, "sasl", "zk/host@REALM")]);
+        let no_ids = id_set(&[]);
         let normalize_at = |level| normalize(Some(&sasl_acl), no_ids.ids(), level, &mut Vec::new());
         assert_eq!((normalize_at(SASL_LEVEL - 1), normalize_at(SASL_LEVEL)), (Err(code::INVALID_ACL), Ok(())));
         assert!(allows(&sasl_acl, perm::READ, id_set(&[(Scheme::Sasl, "bob")]).ids()));

@@ -101,7 +101,8 @@ impl Tree {
 
     /// Executes the quick part of a command. Any lengthy work is deferred to the task of the returned `Execution`.
     fn start(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Execution {
-        let (reply_offset, changes_offset) = (effects.reply.len(), effects.changes.len());
+        let reply_offset = effects.reply.len();
+        let changes_offset = effects.changes.len();
         self.scratch.acl_offsets.begin(changes_offset);
         effects.changes.extend_from_slice(&[0; 8]);
         let envelope = &command.envelope;
@@ -325,7 +326,8 @@ impl Tree {
         zxid: u64,
         events: &mut Vec<u8>,
     ) {
-        let (acl, parent_acl) = (self.store.acl(node.acl), self.store.acl(parent.acl));
+        let acl = self.store.acl(node.acl);
+        let parent_acl = self.store.acl(parent.acl);
         Event::Deleted { path, acl, parent_acl }.write(&mut self.scratch.acl_offsets, events);
         let data_len = self.store.node(path).and_then(|node| node.data()).map_or(0, <[u8]>::len);
         self.store.remove(path);
@@ -338,7 +340,8 @@ impl Tree {
     fn set_data(&mut self, request: &RequestContext<'_>, set: &SetData<'_>, events: &mut Vec<u8>) -> Outcome {
         let path = valid_path(set.path)?;
         let node = self.store.node(path).ok_or(code::NO_NODE)?;
-        let (mut meta, data_len) = (node.meta(), node.data().map_or(0, <[u8]>::len) as i64);
+        let mut meta = node.meta();
+        let data_len = node.data().map_or(0, <[u8]>::len) as i64;
         self.check_acl(meta.acl, perm::WRITE, request.ids)?;
         let size_delta = set.data.map_or(0, <[u8]>::len) as i64 - data_len;
         if self.settings.enforce_quota {
@@ -418,7 +421,8 @@ impl Tree {
 
     /// Moves a session to the edge that sent the command. This changes no znode and takes no zxid.
     fn attach_session(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Result<(), i32> {
-        let (mut reader, owner) = (Reader::new(command.payload), command.envelope.origin);
+        let mut reader = Reader::new(command.payload);
+        let owner = command.envelope.origin;
         let id = reader.i64()? as u64;
         let session = Session::from_request(reader.rest(), owner, ctx.ticks).ok_or(code::MARSHALLING_ERROR)?;
         let old_session = self.sessions.get(id).ok_or(code::SESSION_EXPIRED)?;

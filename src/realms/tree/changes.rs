@@ -83,7 +83,8 @@ fn put_acl(acl: &[u8], acl_offsets: &mut AclOffsets, out: &mut Vec<u8>) {
     if acl.len() < LONG_ACL_BYTES {
         return out.put_bytes(if acl == acl::OPEN { b"" } else { acl });
     }
-    let (hash, offset) = (hash64(acl), (out.len() - acl_offsets.start) as u32);
+    let hash = hash64(acl);
+    let offset = (out.len() - acl_offsets.start) as u32;
     let first_offset = *acl_offsets.by_hash.entry(hash).or_insert(offset);
     if first_offset != offset && acl_at(&out[acl_offsets.start..], first_offset as usize) == acl {
         out.extend_from_slice(&[0xff; 4]);
@@ -110,7 +111,8 @@ impl<'a> Iterator for Changes<'a> {
 
     fn next(&mut self) -> Option<Change<'a>> {
         let (&tag, rest) = self.bytes[self.offset..].split_first()?;
-        let (bytes, reader) = (self.bytes, &mut Reader::new(rest));
+        let bytes = self.bytes;
+        let reader = &mut Reader::new(rest);
         let change = match tag {
             1..=3 => {
                 let path = take_bytes(reader).expect("a path is never null");
@@ -157,7 +159,8 @@ mod tests {
 
     #[test]
     fn changes_round_trip() {
-        let (long_acl, other_acl) = ([7; 500], [8; 500]);
+        let long_acl = [7; 500];
+        let other_acl = [8; 500];
         let changes = [
             Change::Created { path: b"/l", acl: &long_acl, parent_acl: &other_acl },
             Change::Deleted { path: b"/l", acl: &other_acl, parent_acl: &long_acl },

@@ -29,7 +29,8 @@ impl CreateMode {
         if flags == 4 || create.op == op::CREATE_CONTAINER {
             return Ok(CreateMode { is_container: true, is_sequential, ..CreateMode::default() });
         }
-        let (is_ephemeral, has_ttl) = (matches!(flags, 1 | 3), matches!(flags, 5 | 6));
+        let is_ephemeral = matches!(flags, 1 | 3);
+        let has_ttl = matches!(flags, 5 | 6);
         Ok(CreateMode { is_ephemeral, is_sequential, is_container: false, has_ttl })
     }
 }
@@ -117,7 +118,8 @@ impl Tree {
         parent.pzxid = request.zxid;
         self.store.put_meta(parent_path, &parent);
         quota::update_usage(&mut self.store, &self.scratch.path, data_len, 1);
-        let (acl, parent_acl) = (self.store.acl(meta.acl), self.store.acl(parent.acl));
+        let acl = self.store.acl(meta.acl);
+        let parent_acl = self.store.acl(parent.acl);
         Event::Created { path: &self.scratch.path, acl, parent_acl }.write(&mut self.scratch.acl_offsets, events);
         Ok(OpResult::Created(meta.stat(create.data)))
     }

@@ -110,7 +110,8 @@ impl Tree {
                 && !self.store.awaits_repair(|| self.store.node(path))
             {
                 let node = self.store.node(path).expect("an indexed ephemeral znode exists");
-                let (acl, data_len) = (node.acl(), node.data().map_or(0, <[u8]>::len));
+                let acl = node.acl();
+                let data_len = node.data().map_or(0, <[u8]>::len);
                 let parent_acl = self.store.acl(parent.acl);
                 Event::Deleted { path, acl: self.store.acl(acl), parent_acl }
                     .write(&mut self.scratch.acl_offsets, &mut effects.changes);

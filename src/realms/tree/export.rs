@@ -31,7 +31,8 @@ impl<W: io::Write> ChecksumWriter<'_, W> {
     }
 
     fn put_node(&mut self, path: &[u8], node: Node<'_>) {
-        let (meta, buf) = (node.meta(), &mut self.buf);
+        let meta = node.meta();
+        let buf = &mut self.buf;
         buf.put_bytes(if paths::is_root(path) { b"" } else { path });
         // Export an empty configuration, because the target ensemble has different members.
         buf.put_nullable(if path == b"/zookeeper/config" { Some(b"") } else { node.data() });
@@ -69,7 +70,8 @@ impl Tree {
             file.buf.extend_from_slice(self.store.acl(acl_id));
         }
         // In table order, parents precede their children, as ZooKeeper requires.
-        let (mut key_buf, mut path) = (Vec::new(), Vec::new());
+        let mut key_buf = Vec::new();
+        let mut path = Vec::new();
         for (key, record) in nodes() {
             key.copy_to(&mut key_buf);
             paths::key_to_path(&key_buf, &mut path);

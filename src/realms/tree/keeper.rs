@@ -127,7 +127,8 @@ impl Tree {
         while !self.store.is_budget_exhausted() && !awaits_repair(self) {
             let descendant = self.last_descendant(path);
             let next_path = descendant.as_deref().unwrap_or(path);
-            let (node, parent) = (self.node_meta(next_path)?, self.node_meta(paths::split(next_path).0)?);
+            let node = self.node_meta(next_path)?;
+            let parent = self.node_meta(paths::split(next_path).0)?;
             self.unlink(next_path, &node, parent, request.zxid, events);
             if descendant.is_none() {
                 return Ok(Some(OpResult::Empty));

@@ -31,7 +31,8 @@ pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
         }
         _ => with_key(path, |key| keys.overlaps_prefix(key)), // The server may append a number to the name.
     };
-    let (payload, record) = (command.payload, Tree::command_record(command.payload).unwrap_or_default());
+    let payload = command.payload;
+    let record = Tree::command_record(command.payload).unwrap_or_default();
     match command.envelope.kind {
         kind::CLOSE_SESSION => loss.owners.contains(&command.envelope.session),
         kind::EXPIRE_SESSION => payload.first_chunk().is_some_and(|id| loss.owners.contains(&u64::from_be_bytes(*id))),
@@ -69,9 +70,11 @@ impl Tree {
                 self.store.write(&paths::key_to_new_path(key), &NodeMeta { acl: acl.max(meta.acl), ..meta }, Some(b""));
             }
         });
-        let (mut parents, mut acl_counts) = (BTreeMap::new(), BTreeMap::<u32, u64>::new());
+        let mut parents = BTreeMap::new();
+        let mut acl_counts = BTreeMap::<u32, u64>::new();
         self.store.tables[NODES].for_each_record(|key, record| {
-            let (path, node) = (paths::key_to_new_path(key), Node::new(record));
+            let path = paths::key_to_new_path(key);
+            let node = Node::new(record);
             *acl_counts.entry(node.acl()).or_default() += 1;
             if !paths::is_root(&path) {
                 add_child(&mut parents, &path);

@@ -335,7 +335,8 @@ impl Model {
             _ => None,
         });
         let parts: Vec<Change<'_>> = parts.collect();
-        let (mut out, mut copied_bytes) = (Vec::new(), 0);
+        let mut out = Vec::new();
+        let mut copied_bytes = 0;
         for (index, change) in parts.iter().enumerate() {
             let reply_op = multi::result_opcode(change);
             let is_over_limit = self.over_limit_part == Some(index) && copied_bytes > super::work::MULTI_MAX / 4 * 3;
@@ -404,7 +405,8 @@ impl Model {
             return Err(code::NO_CHILDREN_FOR_EPHEMERALS);
         }
         self.check_quota(&path, create.data.map_or(0, <[u8]>::len) as i64, 1)?;
-        let (zxid, wall_ms) = (self.zxid as i64, caller.ctx.wall_ms as i64);
+        let zxid = self.zxid as i64;
+        let wall_ms = caller.ctx.wall_ms as i64;
         let (kind, ephemeral_owner) = match create.flags {
             1 | 3 => (NodeKind::Ephemeral { session: caller.session }, caller.session as i64),
             4 => (NodeKind::Container, 0),

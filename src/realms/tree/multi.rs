@@ -39,7 +39,8 @@ impl Tree {
             return effects.reply.put_i32(code::MARSHALLING_ERROR);
         }
         effects.reply.put_i32(code::OK);
-        let (results_offset, events_offset) = (effects.reply.len(), effects.changes.len());
+        let results_offset = effects.reply.len();
+        let events_offset = effects.changes.len();
         self.store.begin_txn();
         self.task = Task::Multi(MultiState { results_offset, events_offset, ..MultiState::default() });
     }

@@ -87,7 +87,8 @@ impl Tree {
         visits: &mut usize,
         out: &mut Vec<u8>,
     ) -> Result<bool, DecodeError> {
-        let (start, mut parts) = (cursor.response_offset + 12, MultiOps::new(&record[cursor.next_part..]));
+        let start = cursor.response_offset + 12;
+        let mut parts = MultiOps::new(&record[cursor.next_part..]);
         if out.len() == start {
             out.put_i64(self.zxid as i64);
             out.put_i32(code::OK);
@@ -106,7 +107,8 @@ impl Tree {
                     return Ok(true);
                 }
                 Err(err) => {
-                    let (failed_index, remaining_parts) = (cursor.count as i32, parts.count());
+                    let failed_index = cursor.count as i32;
+                    let remaining_parts = parts.count();
                     *visits = visits.saturating_sub(remaining_parts / 8);
                     out.truncate(start + 8);
                     let part_count = failed_index + 1 + remaining_parts as i32;

@@ -39,7 +39,8 @@ impl Tree {
 
     pub(super) fn prefetch_command(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) {
         let prefetcher = &mut self.store.tables[table::NODES].prefetcher(prefetch);
-        let (payload, record) = (command.payload, Tree::command_record(command.payload).unwrap_or_default());
+        let payload = command.payload;
+        let record = Tree::command_record(command.payload).unwrap_or_default();
         let session = match command.envelope.kind {
             kind::CLOSE_SESSION | kind::EXPIRE_SESSION => ended_session(command).unwrap_or(0),
             kind::REAP => return prefetch_with_parent(payload, prefetcher),
@@ -61,7 +62,8 @@ impl Tree {
     pub(super) fn prefetch_query(&self, query: &[u8], prefetch: &mut PrefetchSet) {
         let prefetcher = &mut self.store.tables[table::NODES].prefetcher(prefetch);
         let Some((_, rest)) = query.get(8..).and_then(AuthIds::take) else { return };
-        let (opcode, record) = (Reader::new(rest).i32(), rest.get(4..).unwrap_or_default());
+        let opcode = Reader::new(rest).i32();
+        let record = rest.get(4..).unwrap_or_default();
         if matches!(opcode, Ok(internal_op::PRECHECK))
             && let Ok((_, opcode, record)) = precheck::decode_record(record)
         {

@@ -27,7 +27,8 @@ impl QuotaStats {
         let mut usage = QuotaStats { count: -1, bytes: -1, count_hard_limit: -1, byte_hard_limit: -1 };
         for pair in text.split(|&b| b == b',' || b == b';').filter(|pair| !pair.is_empty()) {
             let mut parts = pair.split(|&b| b == b'=');
-            let (key, value) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+            let key = parts.next().unwrap_or_default();
+            let value = parts.next().unwrap_or_default();
             let value = std::str::from_utf8(value).ok().and_then(|v| v.parse().ok()).unwrap_or(-1);
             match key {
                 b"count" => usage.count = value,

@@ -122,7 +122,8 @@ impl Tree {
     ) -> Result<bool, i32> {
         let (session, rest) = query.split_first_chunk::<8>().ok_or(code::MARSHALLING_ERROR)?;
         let (ids, rest) = AuthIds::take(rest).ok_or(code::MARSHALLING_ERROR)?;
-        let (session, mut reader) = (u64::from_be_bytes(*session), Reader::new(rest));
+        let session = u64::from_be_bytes(*session);
+        let mut reader = Reader::new(rest);
         let opcode = reader.i32()?;
         match opcode {
             op::EXISTS => {
@@ -240,7 +241,8 @@ impl Tree {
         }
         let mut parts = MultiOps::new(&record[cursor.next_part..]);
         loop {
-            let (start_len, work_start) = (out.len(), self.store.work.read());
+            let start_len = out.len();
+            let work_start = self.store.work.read();
             if *visits == 0 || start_len - cursor.response_offset > RESPONSE_BYTES_MAX {
                 return Ok(start_len - cursor.response_offset > RESPONSE_BYTES_MAX);
             }
@@ -336,8 +338,9 @@ impl Tree {
         out: &mut Vec<u8>,
     ) -> Result<(), i32> {
         let since_zxid = reader.i64()?;
-        let (data_watches, exist_watches, child_watches) =
-            (reader.string_vector()?, reader.string_vector()?, reader.string_vector()?);
+        let data_watches = reader.string_vector()?;
+        let exist_watches = reader.string_vector()?;
+        let child_watches = reader.string_vector()?;
         let persistent_watches = match opcode {
             op::SET_WATCHES2 => [reader.string_vector()?, reader.string_vector()?],
             _ => [&[][..], &[][..]],

@@ -111,7 +111,8 @@ impl Store {
     /// Looks up the metadata of many znodes. The lookups run in key order, so that each leaf read from the disk can be freed soon
     /// afterwards.
     pub fn node_metas<'a>(&self, paths: impl Iterator<Item = &'a [u8]>) -> BTreeMap<&'a [u8], NodeMeta> {
-        let (mut paths, mut view) = (Vec::from_iter(paths), self.view());
+        let mut paths = Vec::from_iter(paths);
+        let mut view = self.view();
         paths.sort_by_cached_key(|path| path.starts_with(b"/").then(|| with_key(path, <[u8]>::to_vec)));
         let look_up_meta = |path| {
             view.tables[NODES].trim_read_cache();
@@ -281,7 +282,8 @@ impl Store {
         with_key(path, |key| {
             self.record_undo(key);
             let node = Node::new(self.tables[NODES].get(key).expect("the znode exists"));
-            let (kind, acl) = (node.kind(), node.acl());
+            let kind = node.kind();
+            let acl = node.acl();
             self.tables[NODES].remove(key);
             self.remove_from_indexes(path, kind);
             self.update_acl_ref_count(acl, false);
@@ -465,7 +467,8 @@ impl Store {
         visits: &mut usize,
         mut visitor: impl FnMut(&[u8]),
     ) -> bool {
-        let (prefix, mut name) = (paths::children_prefix(path), Vec::new());
+        let prefix = paths::children_prefix(path);
+        let mut name = Vec::new();
         self.scan_prefix(&prefix, cursor, visits, |_, key, _| {
             key.copy_to(&mut name);
             visitor(&name[prefix.len()..]);
@@ -509,7 +512,8 @@ impl Store {
         let mut tables = std::mem::take(&mut self.tables);
         let summaries = tables[NODES].take_summaries();
         *self = Store::default();
-        let (mut key_buf, mut path) = (Vec::new(), Vec::new());
+        let mut key_buf = Vec::new();
+        let mut path = Vec::new();
         let mut records = summaries.as_ref().unwrap_or(&tables[NODES]).freeze();
         while let Some((key, record)) = records.next() {
             key.copy_to(&mut key_buf);

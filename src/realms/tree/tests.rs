@@ -128,7 +128,8 @@ fn a_session_ends_with_all_its_ephemerals_in_one_command() {
 #[test]
 fn a_reconnected_session_does_not_expire() {
     let mut world = World::new();
-    let (first_session, second_session) = (world.session, world.open_session());
+    let first_session = world.session;
+    let second_session = world.open_session();
     world.ctx.ticks = Nanos::from_millis(9_999);
     assert_eq!(world.attach_session(second_session), 0);
     world.ctx.ticks = Nanos::from_millis(10_000);

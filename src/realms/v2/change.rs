@@ -36,7 +36,8 @@ fn table_key(key: &[u8]) -> quorate_state::TableKey<'_> {
 
 /// Checks the conditions `prevValue` and `prevIndex`.
 fn check_conditions(change: &Change<'_>, node: &Node<'_>) -> Result<(), OpError> {
-    let (index, value) = (change.prev_index, change.prev_value);
+    let index = change.prev_index;
+    let value = change.prev_value;
     let is_match = [value.is_empty() || value == node.value, index == 0 || index == node.modified_index];
     let value_mismatch = [b"[", value, b" != ", node.value, b"]"].concat();
     let index_mismatch = format!("[{index} != {}]", node.modified_index).into_bytes();
@@ -72,7 +73,8 @@ impl Mutation {
         old_node: Option<&Node<'_>>,
     ) -> Mutation {
         let flags = flags & flag::REFRESH;
-        let (mut event, mut record) = (Vec::new(), Vec::new());
+        let mut event = Vec::new();
+        let mut record = Vec::new();
         Event::begin(&mut event, action, flags, now.0);
         Event::put_node(&mut event, path, node);
         old_node.into_iter().for_each(|old_node| Event::put_node(&mut event, path, old_node));

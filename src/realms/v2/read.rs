@@ -58,7 +58,8 @@ impl V2 {
                 return Progress::Pending;
             }
             budget.spend(1, record.len());
-            let (mut key, node) = (key.to_vec(), ops::Node::decode(record));
+            let mut key = key.to_vec();
+            let node = ops::Node::decode(record);
             let path = key_to_path(&key);
             let name = path.iter().rposition(|byte| *byte == b'/').map_or(&path[..], |slash| &path[slash + 1..]);
             let is_hidden = name.first() == Some(&b'_');

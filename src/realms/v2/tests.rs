@@ -37,7 +37,8 @@ fn event(action: Action, paths: &[&str]) -> Response {
 
 fn run(realm: &mut V2, ticks: u64, kind: u8, payload: &[u8]) -> (Response, Vec<u8>, usize) {
     let ctx = ApplyContext { ticks: Nanos(ticks), ..ApplyContext::default() };
-    let (mut effects, mut turns) = (Effects::new(true), 1);
+    let mut effects = Effects::new(true);
+    let mut turns = 1;
     while realm.apply(&ctx, &command(kind, payload), &mut effects) == Progress::Pending {
         assert!(realm.is_partially_applied());
         turns += 1;
@@ -46,7 +47,8 @@ fn run(realm: &mut V2, ticks: u64, kind: u8, payload: &[u8]) -> (Response, Vec<u
 }
 
 fn change<'a>(action: Action, flags: u8, path: &'a str, value: &'a str) -> Change<'a> {
-    let (path, value) = (path.as_bytes(), value.as_bytes());
+    let path = path.as_bytes();
+    let value = value.as_bytes();
     Change { action, flags, ttl_s: None, path, value, prev_index: 0, prev_value: &[] }
 }
 
@@ -61,7 +63,9 @@ fn set(realm: &mut V2, path: &str) {
 }
 
 fn run_query(realm: &V2, kind: QueryKind, flags: u8, path: &str, wait_index: u64) -> Response {
-    let (mut query, mut out, mut budget) = (Vec::new(), Vec::new(), QueryBudget::default());
+    let mut query = Vec::new();
+    let mut out = Vec::new();
+    let mut budget = QueryBudget::default();
     Query { kind, flags, path: path.as_bytes(), wait_index, live_index: 0 }.encode(&mut query);
     // Visit one node per turn, to test resuming at every position.
     while realm.read_step(&query, &mut budget, &mut out) == Progress::Pending {

@@ -100,7 +100,8 @@ fn unknown_fields_and_kinds_are_skipped() {
     let encode_frame = |fields: &[u8]| {
         let length = (fields.len() as u32 + 8).to_le_bytes();
         let body = [&(fields.len() as u32).to_le_bytes()[..], fields].concat();
-        let (length_crc, crc) = (checksum::crc32c(&length).to_le_bytes(), checksum::crc32c(&body).to_le_bytes());
+        let length_crc = checksum::crc32c(&length).to_le_bytes();
+        let crc = checksum::crc32c(&body).to_le_bytes();
         [&length[..], &length_crc, &crc, &body].concat()
     };
     let request = [&[11][..], &7u64.to_le_bytes()].concat();

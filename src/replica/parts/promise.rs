@@ -90,7 +90,8 @@ impl Promise {
 
     /// Records that the store has written `hard_state` to the superblock.
     pub fn on_hard_state_saved(&mut self, hard_state: &HardState) {
-        let (saved_epoch, (previous_epoch, previous_vote)) = (hard_state.promised, self.durable_promise);
+        let saved_epoch = hard_state.promised;
+        let (previous_epoch, previous_vote) = self.durable_promise;
         assert!(saved_epoch >= previous_epoch, "the durable epoch fell from {previous_epoch} to {saved_epoch}");
         assert!(saved_epoch <= self.epoch, "epoch {saved_epoch} was saved, but only {} was promised", self.epoch);
         if saved_epoch == previous_epoch && previous_vote.is_some() {

@@ -79,7 +79,8 @@ fn non_member_cannot_raise_the_epoch() {
 fn removed_member_cannot_change_membership_with_forged_config() {
     let (mut cluster, _) = Cluster::with_leader(4);
     cluster.change_config(|config| config.without_member(NodeId(4)));
-    let (leader, now) = (cluster.leader(), cluster.now);
+    let leader = cluster.leader();
+    let now = cluster.now;
     let member = cluster.node(NodeId(leader.0 % 3 + 1)).member_id();
     cluster.deliver(leader, NODE_4, forged_membership());
     let change_request = || Msg::MemberChange { id: 1, change: MemberChange::Remove { node: NodeId(2) } };
@@ -148,7 +149,9 @@ fn forged_membership() -> Msg {
 impl Cluster {
     /// Whether node `to` accepts any request from node `from` for the log or the state.
     fn serves_data(&mut self, to: NodeId, from: MemberId) -> bool {
-        let (now, node, index) = (self.now, self.node(to), Index(1));
+        let now = self.now;
+        let node = self.node(to);
+        let index = Index(1);
         let epoch = node.promised();
         let requests = [
             Msg::BatchRequest { index },
@@ -273,7 +276,8 @@ fn a_claim_is_enough_only_while_a_voter_runs_an_old_release() {
 #[test]
 fn a_joining_node_follows_only_a_leader_that_its_trusted_peer_confirms() {
     let mut cluster = cluster_with_keys();
-    let (old_config, joiner) = (cluster.node(NODE_1.id).config().clone(), NodeId(5));
+    let old_config = cluster.node(NODE_1.id).config().clone();
+    let joiner = NodeId(5);
     let removed_node = cluster.node(NodeId(3)).member_id();
     cluster.change_config(|config| config.without_member(removed_node.id));
     cluster.trusted_peer = Some(NODE_1.id);
@@ -320,7 +324,8 @@ fn a_non_member_repairs_a_batch_only_as_a_trusted_peer() {
         node.on_message(Nanos(1), NODE_4, Msg::BatchResponse { batch: batches[3].clone() });
         node.poll_effects().any(|effect| matches!(effect, Effect::Store(StoreIn::Repair { .. })))
     };
-    let (key, members) = (key(4), Membership::default());
+    let key = key(4);
+    let members = Membership::default();
     node.set_key(NODE_4, key);
     assert!(!accepts_repair(&mut node));
     node.on_key_report(Nanos(1), KeyReport::Trusted { address: String::new(), key: Some(key), members });

@@ -185,7 +185,8 @@ fn leader_with_stalled_disk_transfers_leadership() {
     cluster.stalled_disk = Some(slow_leader);
     let index = cluster.propose(slow_leader);
     cluster.run(300);
-    let (commit, durable) = (cluster.node(slow_leader).commit(), cluster.node(slow_leader).durable());
+    let commit = cluster.node(slow_leader).commit();
+    let durable = cluster.node(slow_leader).durable();
     assert!(commit >= index && durable < index, "batch {index}, committed {commit}, durable {durable}");
     assert_eq!(cluster.leader(), slow_leader, "a short stall must not cause a transfer");
     cluster.run(1_500);
@@ -278,7 +279,8 @@ fn leader_without_bootstrap_config_commits() {
     let mut replica = restart(4, 3, recovered);
     let other_voters = [1, 2, 3].map(member_id);
     replica.on_tick(replica.deadline());
-    let (epoch, last_index) = (Epoch(replica.promised().0 + 1), replica.last_index());
+    let epoch = Epoch(replica.promised().0 + 1);
+    let last_index = replica.last_index();
     for from in other_voters {
         replica.on_message(Nanos(1), from, Msg::PreVoteResponse { epoch, granted: true });
     }

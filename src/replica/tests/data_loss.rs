@@ -57,7 +57,8 @@ fn possible_lost_config_change_blocks_rebase() {
     assert_eq!(node.next_base(0, false), None);
     assert!(!node.rebase_past_lost_slot(Nanos(1)), "not even if no node can be elected");
 
-    let (config, config_index) = (Membership::with_voters(4), Index(3));
+    let config = Membership::with_voters(4);
+    let config_index = Index(3);
     let offer =
         Msg::SnapshotOffer { epoch: Epoch(1), is_leader: true, base, length: DELTA_LENGTH, config, config_index };
     node.on_message(Nanos(2), NODE_1, offer);
@@ -101,7 +102,8 @@ fn full_log_rejects_membership_change() {
 #[test]
 fn a_full_log_eventually_accepts_uncommitted_batches() {
     let (mut cluster, leader) = Cluster::with_leader(3);
-    let (followers, now) = (followers_of(leader), cluster.now);
+    let followers = followers_of(leader);
+    let now = cluster.now;
     followers.iter().for_each(|&id| cluster.node(id).on_log_full(now, true));
     let index = cluster.propose(leader);
     cluster.run(900);
@@ -201,7 +203,8 @@ fn slow_disks_elect_a_leader() {
 /// that covers that batch, and node 3 never had either.
 #[test]
 fn election_deadlock_is_reported_once() {
-    let (present, unknown) = (SlotState::Present, SlotState::Unknown { torn: false });
+    let present = SlotState::Present;
+    let unknown = SlotState::Unknown { torn: false };
     let mut cluster = Cluster::new(3);
     cluster.nodes = vec![
         replica_with_losses(1, 0, &[present, present, present, present, unknown, present, present, present]),

@@ -109,7 +109,8 @@ fn a_snapshot_that_cannot_be_written_is_not_fetched_again_at_once() {
 fn non_members_do_not_displace_a_member() {
     let (mut cluster, _) = Cluster::with_leader(3);
     let node = cluster.node(NodeId(3));
-    let (boot, last_index) = (quorate_base::BootCount(9), Index(1_000));
+    let boot = quorate_base::BootCount(9);
+    let last_index = Index(1_000);
     let peer_state = |promised| PeerState { boot, promised: Epoch(promised), last_index, max_level: 1 };
     assert!(node.on_hello(NODE_1, peer_state(90), None).is_ok());
     for incarnation in 1..200 {
@@ -152,7 +153,8 @@ fn a_node_halts_on_two_leaders_of_one_epoch() {
 #[test]
 fn a_leader_that_announces_its_shutdown_is_replaced_at_once() {
     let (mut cluster, old_leader) = Cluster::with_leader(3);
-    let (now, sender) = (cluster.now, cluster.node(old_leader).member_id());
+    let now = cluster.now;
+    let sender = cluster.node(old_leader).member_id();
     cluster.isolated_nodes = vec![old_leader];
     for id in other_nodes(3, old_leader) {
         cluster.node(id).on_message(now, sender, Msg::ShuttingDown);
@@ -183,7 +185,8 @@ fn a_follower_with_a_slow_disk_receives_new_batches() {
     }
     cluster.run(5_000);
     let (node, now) = cluster.node_and_time(slow_follower);
-    let (unwritten_bytes, limit_bytes) = (node.unwritten_bytes(), node.options.unwritten_bytes_max);
+    let unwritten_bytes = node.unwritten_bytes();
+    let limit_bytes = node.options.unwritten_bytes_max;
     assert!(
         unwritten_bytes <= limit_bytes && unwritten_bytes > limit_bytes - 2 * 4096,
         "{unwritten_bytes} bytes are not written"

@@ -56,7 +56,8 @@ fn parts_in_flight_are_limited_by_the_disk() {
 fn offer_of_a_snapshot_file_triggers_a_checkpoint_request() {
     let (mut node, _) = damaged_replica(&[], &[]);
     let base = base_beyond_log();
-    let (epoch, config) = (Epoch(1), Membership::with_voters(3));
+    let epoch = Epoch(1);
+    let config = Membership::with_voters(3);
     let offer = Msg::SnapshotOffer { epoch, is_leader: true, base, length: 4096, config, config_index: Index(0) };
     node.on_message(Nanos(2), NODE_1, offer);
     let is_request = |effect| matches!(effect, Effect::Send { msg: Msg::SnapshotRequest { newer_than, .. }, .. } if newer_than == base.index);

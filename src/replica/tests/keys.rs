@@ -27,7 +27,8 @@ impl Cluster {
             }
         }
         if let Some(peer) = self.trusted_peer.filter(|peer| !self.isolated_nodes.contains(peer)) {
-            let (key, members) = (self.node(peer).key, self.node(peer).config().clone());
+            let key = self.node(peer).key;
+            let members = self.node(peer).config().clone();
             self.node(to).on_key_report(now, KeyReport::Trusted { address: String::new(), key, members });
         }
     }

@@ -59,7 +59,8 @@ fn a_follower_has_one_timeout_to_fetch_a_requested_snapshot() {
     let (mut cluster, leader, lagging_follower, other_follower) = cluster_with_lagging_follower();
     cluster.save_snapshot(&[leader, other_follower], 20);
     cluster.run(1_000); // The nodes learn of each other's snapshots.
-    let (now, from) = (cluster.now, cluster.node(lagging_follower).member_id());
+    let now = cluster.now;
+    let from = cluster.node(lagging_follower).member_id();
     let node = cluster.node(leader);
     let peer_index = node.peers.iter().position(|peer| peer.id == lagging_follower).expect("a member");
     node.peers[peer_index].progress_at = Nanos(0);

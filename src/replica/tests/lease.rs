@@ -73,7 +73,8 @@ fn a_restarted_node_waits_before_it_votes() {
     cluster.isolated_nodes = vec![leader];
     // Follower A restarts and knows no leader. Follower B requests its vote.
     cluster.node(follower_a).lease_contact = LeaseContact::new(now);
-    let (epoch, last_entry) = (Epoch(cluster.node(follower_b).promised().0 + 1), cluster.node(follower_b).last_entry());
+    let epoch = Epoch(cluster.node(follower_b).promised().0 + 1);
+    let last_entry = cluster.node(follower_b).last_entry();
     let sender = cluster.node(follower_b).member_id();
     let request = vote_request(epoch, last_entry, false);
     cluster.node(follower_a).state = State::Follower { leader: None };
@@ -92,7 +93,8 @@ fn lease_blocks_vote_even_in_promised_epoch() {
     let now = cluster.now;
     cluster.isolated_nodes = vec![leader];
     let epoch = Epoch(cluster.node(follower_b).promised().0 + 1);
-    let (last_entry, sender) = (cluster.node(follower_b).last_entry(), cluster.node(follower_b).member_id());
+    let last_entry = cluster.node(follower_b).last_entry();
+    let sender = cluster.node(follower_b).member_id();
     let report = Msg::VoteResponse { epoch, granted: false, report: LogReport { last_entry, ..LogReport::default() } };
     cluster.node(follower_a).on_message(now, sender, report);
     assert_eq!(cluster.node(follower_a).promised(), epoch);

@@ -54,7 +54,8 @@ fn wiped_voter_does_not_vote_until_readded() {
 
     cluster.wipe(replaced_node, OTHER_INCARNATION);
     cluster.run(1_000);
-    let (epoch, last_entry) = (Epoch(50), LastEntry { epoch: Epoch(49), index: Index(1 << 20) });
+    let epoch = Epoch(50);
+    let last_entry = LastEntry { epoch: Epoch(49), index: Index(1 << 20) };
     let candidate = member_id(leader.0);
     for request in [Msg::PreVote { epoch, last_entry }, vote_request(epoch, last_entry, true)] {
         let responses = cluster.responses_to(replaced_node, candidate, request.clone());
@@ -85,7 +86,8 @@ fn acks_from_unknown_incarnation_are_ignored() {
     cluster.isolated_nodes = followers.clone();
     let index = cluster.propose(leader);
     cluster.run_until_idle();
-    let (now, epoch) = (cluster.now, cluster.node(leader).promised());
+    let now = cluster.now;
+    let epoch = cluster.node(leader).promised();
     cluster.read(leader, 7);
     cluster.node(leader).flush(now);
     let outsider = MemberId { id: followers[0], incarnation: OTHER_INCARNATION };
@@ -101,7 +103,8 @@ fn acks_from_unknown_incarnation_are_ignored() {
 #[test]
 fn a_vote_is_for_an_incarnation() {
     let mut cluster = Cluster::new(5);
-    let (epoch, last_entry) = (Epoch(9), LastEntry { epoch: Epoch(8), index: Index(9) });
+    let epoch = Epoch(9);
+    let last_entry = LastEntry { epoch: Epoch(8), index: Index(9) };
     let vote = vote_request(epoch, last_entry, true);
     let candidate = member_id(3);
     assert!(is_vote_granted(&cluster.responses_to(NodeId(5), candidate, vote.clone())));
@@ -123,7 +126,8 @@ fn rolled_back_disk_is_rejected() {
         cluster.propose(leader);
     }
     cluster.run(500);
-    let (sender, epoch) = (member_id(follower.0), cluster.node(leader).promised());
+    let sender = member_id(follower.0);
+    let epoch = cluster.node(leader).promised();
     let current_state = PeerState { boot: BootCount(7), promised: epoch, last_index: Index(6), max_level: 1 };
     cluster.node(leader).on_hello(sender, current_state, None).unwrap();
     for stale_state in [

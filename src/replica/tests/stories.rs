@@ -33,7 +33,8 @@ fn stories_match_expected_output() {
 
 /// Runs the commands of a story. Returns the story with the actual output below each command.
 fn run_story(story: &str) -> String {
-    let (mut cluster, mut text) = (Cluster::new(1), String::new());
+    let mut cluster = Cluster::new(1);
+    let mut text = String::new();
     for line in story.lines().filter(|line| !line.starts_with(' ')) {
         text += &format!("{line}\n");
         if !line.is_empty() && !line.starts_with('#') {
@@ -151,7 +152,10 @@ fn format_status(node: &Replica) -> String {
         _ => "?".to_owned(),
     }));
     let voters = format_list(node.config().voters().map(|voter| voter.id.to_string()));
-    let (node_id, epoch, durable, commit) = (node.node_id(), node.promised(), node.durable(), node.commit());
+    let node_id = node.node_id();
+    let epoch = node.promised();
+    let durable = node.durable();
+    let commit = node.commit();
     format!("{node_id}: {role:9} epoch={epoch} durable={durable} commit={commit} voters={voters} log={log}")
 }
 

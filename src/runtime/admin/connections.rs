@@ -90,7 +90,8 @@ impl Backend {
             self.list_by_edge(sort_key).await;
             time::sleep(RATE_WINDOW_MIN).await;
         }
-        let (mut rows, mut count_by_door) = (Vec::new(), BTreeMap::new());
+        let mut rows = Vec::new();
+        let mut count_by_door = BTreeMap::new();
         for (edge_index, list) in self.list_by_edge(sort_key).await.into_iter().enumerate() {
             list.count_by_door.iter().for_each(|(door, count)| *count_by_door.entry(*door).or_insert(0) += count);
             rows.extend(list.rows.into_iter().map(|row| {

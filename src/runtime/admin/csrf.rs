@@ -67,7 +67,8 @@ mod tests {
             let request = Request { host, origin, fetch_site, is_from_dashboard: true, ..Request::new(method, "") };
             rejection_reason(&request, permission, SocketAddr::new(from.parse().unwrap(), 9), false, true).is_none()
         };
-        let (loopback, remote) = ("127.0.0.1", "10.0.0.7");
+        let loopback = "127.0.0.1";
+        let remote = "10.0.0.7";
         use Permission::{Operate, View};
         for (method, host, origin, site, permission, from, is_allowed) in [
             ("POST", "127.0.0.1:7470", "", "", Operate, loopback, true),
@@ -96,7 +97,8 @@ mod tests {
         let loopback = SocketAddr::from(([127, 0, 0, 1], 9));
         let check = |is_browser: bool, is_from_dashboard: bool, can_write: bool| {
             let origin = is_browser.then(|| "http://localhost:7470".to_owned());
-            let (method, host) = ("POST".to_owned(), Some("localhost:7470".to_owned()));
+            let method = "POST".to_owned();
+            let host = Some("localhost:7470".to_owned());
             let request = Request { method, host, origin, is_from_dashboard, ..Request::default() };
             rejection_reason(&request, Permission::Operate, loopback, false, can_write)
         };

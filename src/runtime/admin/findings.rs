@@ -72,7 +72,8 @@ fn refused_node(members: &[MemberStatus]) -> Option<&MemberStatus> {
 }
 
 fn replacement_steps(node: &MemberStatus) -> String {
-    let (id, address) = (node.id(), &node.member.address);
+    let id = node.id();
+    let address = &node.member.address;
     format!(
         "stop it, and run `quorate member remove {id}`. Move its data directory away, run `quorate format --join`, and start it. \
          Then run `quorate member add {id} {address}` and `quorate member promote {id}`."
@@ -130,7 +131,8 @@ impl Findings {
                 margin => format!(" Writes continue as long as no more than {margin} of the others fail."),
             };
             let severity = if is_quorum_lost { Severity::Critical } else { Severity::Warning };
-            let (id, address) = (node.id(), &node.member.address);
+            let id = node.id();
+            let address = &node.member.address;
             match error {
                 PeerError::NewDirectory | PeerError::OldCopy => self.add(
                     severity,
@@ -165,7 +167,8 @@ impl Findings {
             );
         }
         let disk_stat = |key: &str| status["disk"][key].as_u64().unwrap_or(0);
-        let (state_bytes, state_max_bytes) = (disk_stat("state_bytes"), disk_stat("state_max_bytes"));
+        let state_bytes = disk_stat("state_bytes");
+        let state_max_bytes = disk_stat("state_max_bytes");
         if status["disk"]["rejects_writes"] == true {
             self.critical(
                 "No majority has disk space for more data: writes that add data are rejected.",
@@ -177,7 +180,8 @@ impl Findings {
                 "Free some space on it. Meanwhile the node reuses its existing files.",
             );
         } else if state_bytes > state_max_bytes / 10 * 8 && state_max_bytes > 0 {
-            let (used_mib, max_mib) = (state_bytes >> 20, state_max_bytes >> 20);
+            let used_mib = state_bytes >> 20;
+            let max_mib = state_max_bytes >> 20;
             self.warn(
                 format!("The data takes {used_mib} MiB, and the disk of node {id} has space for {max_mib}."),
                 "Delete data, or give the node more space (--disk), before writes are rejected.",
@@ -209,7 +213,8 @@ impl Findings {
             );
         } else if checkpoint_stat("damaged_leaves") > 0 {
             let locations = json::items(&status["damaged_locations"]).filter_map(Value::as_str);
-            let (count, locations) = (checkpoint_stat("damaged_leaves"), locations.collect::<Vec<_>>().join(", "));
+            let count = checkpoint_stat("damaged_leaves");
+            let locations = locations.collect::<Vec<_>>().join(", ");
             self.warn(
                 format!("Node {id} cannot read {count} of its pages: {locations}."),
                 "The node requests them from other members, and its log names their keys. Check the disk: it may lose more data.",

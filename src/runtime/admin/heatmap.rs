@@ -98,14 +98,16 @@ mod tests {
 
     #[test]
     fn an_hour_is_kept_and_the_columns_of_all_nodes_are_merged() {
-        let (mut node_a, mut node_b) = (Heatmap::default(), Heatmap::default());
+        let mut node_a = Heatmap::default();
+        let mut node_b = Heatmap::default();
         node_a.add(1_000_000, &[]);
         assert!(node_a.columns.is_empty(), "an empty sample takes no memory");
         node_a.add(1_000_000, &[(1, 2), (1_000_000, 3)]);
         node_a.add(1_000_009, &[(1, 1)]);
         node_a.add(1_000_030, &[(u64::MAX, 1)]);
         node_b.add(1_000_005, &[(20_000, 5)]);
-        let (node_a, node_b) = (node_a.to_json(), node_b.to_json());
+        let node_a = node_a.to_json();
+        let node_b = node_b.to_json();
         let heatmap = merge([&node_a, &node_b].into_iter(), 1_000_040);
         let counts = heatmap["counts"].as_array().unwrap();
         assert_eq!((counts.len(), &counts[0][0], &counts[0][1][0]), (2, &json!(100_000), &json!(8)));

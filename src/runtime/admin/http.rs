@@ -263,7 +263,8 @@ pub fn command_reply(response: Result<AdminResponse, NodeError>) -> Reply {
 
 /// Writes the node's status as Prometheus metrics.
 pub fn write_gauges(text: &mut MetricsWriter, status: &Status) {
-    let (stats, disk) = (&status.replica_stats, &status.disk);
+    let stats = &status.replica_stats;
+    let disk = &status.disk;
     for (name, help, value) in [
         ("leader_id", "The leader's id, 0 without one.", status.leader.map_or(0, |id| u64::from(id.0))),
         ("is_leader", "1 if this node is the leader.", u64::from(status.leader == Some(status.node))),

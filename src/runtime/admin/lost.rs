@@ -33,7 +33,8 @@ struct MemberReport {
 impl MemberReport {
     fn parse(report: &Value) -> Option<MemberReport> {
         let bytes = hex::decode(report["ranges"].as_str()?).ok()?;
-        let (mut rest, command) = (&bytes[..], &report["blocked_command"]);
+        let mut rest = &bytes[..];
+        let command = &report["blocked_command"];
         Some(MemberReport {
             ranges: std::iter::from_fn(|| LostRange::decode(&mut rest)).collect(),
             blocked_command: command[0]

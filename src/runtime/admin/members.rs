@@ -46,7 +46,8 @@ pub fn parse_plan(query: &str) -> Result<Vec<Step>, BadRequest> {
             "add" | "add-learner" => {
                 let (text, address) =
                     argument.split_once('=').ok_or_else(|| BadRequest(format!("{action}: ID=ADDRESS:PORT")))?;
-                let (id, address) = (parse_id(text)?, validate_address(address)?);
+                let id = parse_id(text)?;
+                let address = validate_address(address)?;
                 steps.push(Step::AddLearner { id, incarnation: Incarnation::UNKNOWN, address });
                 steps.extend((action == "add").then_some(Step::Promote { id }));
             }

@@ -100,7 +100,8 @@ impl NodeClient {
         let _guard = PendingGuard(self, request_id);
         self.requests.borrow_mut().send((request_id, request));
         self.waker.wake();
-        let (mut elapsed, mut interval) = (Duration::ZERO, Duration::from_micros(100));
+        let mut elapsed = Duration::ZERO;
+        let mut interval = Duration::from_micros(100);
         loop {
             self.dispatch_responses();
             let response = self.pending_requests.borrow_mut().get_mut(&request_id).and_then(Option::take);

@@ -53,7 +53,8 @@ impl Backend {
     pub async fn cluster_status(&self) -> Result<Value, NodeError> {
         let status = self.node_client.cached_status().await?;
         let local_report = self.local_status().await?;
-        let (config, is_local) = (&status.config, |id: NodeId| id == status.node);
+        let config = &status.config;
+        let is_local = |id: NodeId| id == status.node;
         let mut reports = self.peer_client.query_all(&status.other_members(), "node", PEER_TIMEOUT).await.into_iter();
         let to_status = |member: &Member| {
             let report = if is_local(member.id) {
@@ -162,7 +163,9 @@ fn write_latency_breakdown(statuses: &[MemberStatus], leader: Option<u64>) -> Op
     let stage_seconds = |name| mean_seconds(json::items(&leader_report["latencies"]["stages"]), name);
     let total =
         mean_seconds(reports(statuses).flat_map(|report| json::items(&report["latencies"]["protocols"])), "write")?;
-    let (commit, disk, apply) = (stage_seconds("commit")?, stage_seconds("disk")?, stage_seconds("apply")?);
+    let commit = stage_seconds("commit")?;
+    let disk = stage_seconds("disk")?;
+    let apply = stage_seconds("apply")?;
     let disk = disk.min(commit);
     let rest = (total - commit - apply).max(0.0);
     Some(json!({ "disk": disk, "peers": commit - disk, "apply": apply, "rest": rest }))

@@ -82,7 +82,8 @@ impl PeerClient {
         page: String,
         timeout: Duration,
     ) -> impl Future<Output = Result<Value, PeerError>> {
-        let (member, client) = (member.clone(), self.clone());
+        let member = member.clone();
+        let client = self.clone();
         // Unlike `spawn_blocking`, this does not panic if the process may start no more threads.
         let (sender, receiver) = oneshot::channel();
         let thread = crate::thread_quota::PEER_QUERIES.acquire().and_then(|permit| {
@@ -103,7 +104,8 @@ impl PeerClient {
         let keys = self.keys.as_ref().map(|keys| keys.current());
         let tls = keys.as_ref().and_then(|keys| keys.outbound.as_ref());
         // `host` is a placeholder. The host name is not checked, because the certificate and the response identify the node.
-        let (secrets, key) = (self.secrets.as_ref(), self.key.as_deref());
+        let secrets = self.secrets.as_ref();
+        let key = self.key.as_deref();
         let target = QueryTarget { address, host: "0.0.0.0", tls, secrets, node: member.id, key };
         let sent_ms = clock::wall_ms();
         let mut response: Value = serde_json::from_slice(&query_peer(&target, query, timeout)?)?;

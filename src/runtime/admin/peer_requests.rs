@@ -47,7 +47,8 @@ pub async fn serve(mailbox: Mailbox, server: Rc<Server>) {
     let responses = Rc::new(std::cell::RefCell::new(responses));
     loop {
         while let Some((conn, query)) = requests.try_recv() {
-            let (server, responses) = (server.clone(), responses.clone());
+            let server = server.clone();
+            let responses = responses.clone();
             spawn_local(async move {
                 let response = server.handle_peer_query(&query).await;
                 let mut responses = responses.borrow_mut();

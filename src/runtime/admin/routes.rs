@@ -172,7 +172,8 @@ pub fn match_route<'a>(request: &'a Request, doors: &Servers) -> Result<RouteMat
             _ => Err(Reply::error(405, "these pages are read-only")),
         };
     }
-    let (mut is_known_path, mut paths) = (false, Vec::new());
+    let mut is_known_path = false;
+    let mut paths = Vec::new();
     for endpoint in &ENDPOINTS {
         let (method, pattern) = endpoint.name.split_once(' ').expect("the name has a method and a path");
         let id = match pattern.strip_suffix("ID") {

@@ -164,13 +164,15 @@ impl Server {
         let route_match = routes::match_route(request, &self.backend.doors)?;
         let separator = if request.query.is_empty() { "" } else { "?" };
         let request_line = format!("{} {}{separator}{}", request.method, request.path, request.query);
-        let (endpoint, permission) = (route_match.name, route_match.permission);
+        let endpoint = route_match.name;
+        let permission = route_match.permission;
         if let Some(permission) = permission {
             let log_denial = |key, reason: &str| {
                 let log_line = || client.audit_event(&request_line).denial_line(reason);
                 self.audit.borrow_mut().log_denial(clock::now(), key, client.from, log_line);
             };
-            let (is_tls, can_write) = (self.backend.tls.is_some(), self.can_dashboard_write());
+            let is_tls = self.backend.tls.is_some();
+            let can_write = self.can_dashboard_write();
             if let Some(reason) = csrf::rejection_reason(request, permission, client.from, is_tls, can_write) {
                 log_denial(("browser", &b""[..]), &reason);
                 return Err(Reply::error(403, reason));

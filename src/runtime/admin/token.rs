@@ -98,7 +98,8 @@ impl Token {
         let Request { method, path, query, token, .. } = request;
         let nonce = token.split('.').nth(1).and_then(|nonce| nonce.parse::<u128>().ok());
         let (Some(nonce), Some(addr)) = (nonce, self.admin_addr) else { return false };
-        let (created_at, request_line) = (Nanos(nonce as u64), format!("{method} {path}?{query}"));
+        let created_at = Nanos(nonce as u64);
+        let request_line = format!("{method} {path}?{query}");
         let is_fresh = |created_at: &Nanos| now.since(*created_at) < NONCE_TTL;
         let mut used_nonces = self.used_nonces.borrow_mut();
         used_nonces.retain(is_fresh);

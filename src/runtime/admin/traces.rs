@@ -56,8 +56,8 @@ fn describe_step(node: u8, step: Step) -> (&'static str, u8) {
 /// The start in milliseconds since the Unix epoch, the duration in microseconds, whether the node led, the longest step, and the
 /// background tasks.
 fn timeline_json(batch: &Trace) -> Value {
-    let (start_ms, (step, _)) =
-        (batch.wall_ms.saturating_sub(batch.queue_time.as_millis()), describe_step(0, batch.longest_step().0));
+    let start_ms = batch.wall_ms.saturating_sub(batch.queue_time.as_millis());
+    let (step, _) = describe_step(0, batch.longest_step().0);
     json!([start_ms, batch.total_time().0 / 1000, batch.is_leader, step, batch.tasks.names()])
 }
 

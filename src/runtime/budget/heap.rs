@@ -248,7 +248,8 @@ mod tests {
 
     #[test]
     fn the_cache_matches_size_and_alignment_and_evicts_the_oldest_block() {
-        let (mut cache, mut freed_addresses) = (BlockCache::new(300), Vec::new());
+        let mut cache = BlockCache::new(300);
+        let mut freed_addresses = Vec::new();
         for (address, size) in [(0x1000, 100), (0x2000, 100), (0x3010, 100), (0x4000, 50)] {
             cache.put(address, size, |evicted| freed_addresses.push(evicted));
         }
@@ -265,7 +266,8 @@ mod tests {
     fn blocks_keep_their_bytes_and_their_count_through_reuse() {
         configure(0, 4 << 20);
         IS_COMPACT.store(true, Ordering::Relaxed);
-        let (mut rng, mut live_blocks) = (quorate_base::Rng::new(1), Vec::<(*mut u8, Layout, u8)>::new());
+        let mut rng = quorate_base::Rng::new(1);
+        let mut live_blocks = Vec::<(*mut u8, Layout, u8)>::new();
         for round in 0..3000 {
             let size = 1 + rng.below([1000, 100_000, 1_500_000][round % 3]) as usize;
             // SAFETY: each block is used within its layout, and freed once.

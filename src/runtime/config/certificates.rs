@@ -29,7 +29,8 @@ impl Args {
     pub(super) fn tls(&self) -> Result<Option<(tls::TlsOptions, ClientAuth)>, ConfigError> {
         match (self.tls_cert.clone(), self.tls_key.clone(), self.tls_ca.clone()) {
             (Some(cert), Some(key), Some(ca)) => {
-                let (ca, crl) = (Some(ca), self.tls_crl.clone());
+                let ca = Some(ca);
+                let crl = self.tls_crl.clone();
                 let options = tls::TlsOptions { cert, key, ca, crl, ..tls::TlsOptions::default() };
                 Ok(Some((options, self.tls_client_auth.unwrap_or_default())))
             }

@@ -93,7 +93,8 @@ fn responses_use_the_destination_address_of_the_request() {
 fn an_outgoing_datagram_request_has_its_own_port() {
     for runtime in RUNTIMES {
         let (harness, address) = start_with_udp_socket(runtime);
-        let (client, target) = (socket(), socket());
+        let client = socket();
+        let target = socket();
         client.send_to(format!("ask {}", target.local_addr().unwrap()).as_bytes(), address).unwrap();
         let mut bytes = [0; 99];
         let (length, from) = target.recv_from(&mut bytes).unwrap();

@@ -9,8 +9,10 @@ fn disk_requests_are_executed_and_failures_are_reported() {
     for runtime in RUNTIMES {
         let temp_dir = testkit::temp_dir();
         let dir = Arc::new(DataDir::open(temp_dir.path()).unwrap());
-        let (segment, missing_file) = (File::Segment(1), File::Snapshot(Index(9)));
-        let (old_snapshot, new_snapshot) = (File::Snapshot(Index(2)), File::Snapshot(Index(3)));
+        let segment = File::Segment(1);
+        let missing_file = File::Snapshot(Index(9));
+        let old_snapshot = File::Snapshot(Index(2));
+        let new_snapshot = File::Snapshot(Index(3));
         let blocks: Vec<Block> = (0..16).map(|n| Block::from_slice(&random_bytes(n, 60_000))).collect();
         let contents: Vec<u8> = blocks.iter().flat_map(|b| b.padded().to_vec()).collect();
         let writes = (0..).zip(&blocks).map(|(n, b)| (segment, n * 61_440, b.clone())).collect();

@@ -26,7 +26,8 @@ impl DataDir {
 
     /// Generates and stores a new key. Returns `None` if the file system is full.
     pub fn generate_key(&self) -> Result<Option<DirKey>, DirError> {
-        let (seed, temp_path) = (random_bytes(), self.path.join(format!("{KEY_FILE}{TEMP_SUFFIX}")));
+        let seed = random_bytes();
+        let temp_path = self.path.join(format!("{KEY_FILE}{TEMP_SUFFIX}"));
         let write_key_file = || {
             let mut file = private_options().truncate(true).open(&temp_path)?;
             file.write_all(&seed)?;

@@ -182,7 +182,8 @@ impl EventLoop {
     fn submit_op(&mut self, slot: u32) {
         let files = self.files.as_mut().expect("`begin_op` has checked this");
         let op = files.ops[slot as usize].as_mut().expect("the slot holds a pending operation");
-        let (len, offset) = (op.len - op.transferred_bytes, op.offset + op.transferred_bytes as u64);
+        let len = op.len - op.transferred_bytes;
+        let offset = op.offset + op.transferred_bytes as u64;
         let request = match &mut op.payload {
             Payload::Write(block) => {
                 Request::Write { buf: block.padded()[op.transferred_bytes..].as_ptr(), len, offset }

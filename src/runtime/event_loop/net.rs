@@ -132,8 +132,8 @@ impl EventLoop {
     }
 
     pub(super) fn on_datagrams<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
-        let (socket_index, mut received_datagrams) =
-            (completion.slot as usize, std::mem::take(&mut self.received_datagrams));
+        let socket_index = completion.slot as usize;
+        let mut received_datagrams = std::mem::take(&mut self.received_datagrams);
         self.datagrams.receive(socket_index, &mut received_datagrams);
         if !completion.has_more {
             self.await_datagrams(socket_index);

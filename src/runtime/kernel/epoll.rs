@@ -143,7 +143,8 @@ impl Epoll {
             return;
         }
         // SAFETY: the descriptor stays open until the completions of its requests have been reaped.
-        let (fd, data) = (unsafe { borrow_fd(socket.fd) }, EventData::new_u64(encode_tag(RequestKind::Receive, slot)));
+        let fd = unsafe { borrow_fd(socket.fd) };
+        let data = EventData::new_u64(encode_tag(RequestKind::Receive, slot));
         let result = if new_interest.is_empty() {
             epoll::delete(&self.epoll, fd)
         } else if old_interest.is_empty() {
@@ -212,7 +213,9 @@ impl Epoll {
             let Some(id) = buffers.take() else { return };
             let recv_result = recv(fd, buffers.buffer_mut(id), RecvFlags::DONTWAIT);
             if let Ok((len @ 1.., _)) = recv_result {
-                let (kind, result, buffer_id) = (RequestKind::Receive, len as i32, Some(id));
+                let kind = RequestKind::Receive;
+                let result = len as i32;
+                let buffer_id = Some(id);
                 self.completions.push(Completion { kind, slot, result, has_more: true, buffer_id });
                 if len < BUFFER_BYTES {
                     return;
@@ -237,7 +240,8 @@ impl Epoll {
         for _ in 0..ACCEPT_BATCH_MAX {
             match accept_with(fd, SocketFlags::CLOEXEC) {
                 Ok(socket) => {
-                    let (kind, result) = (RequestKind::Accept, socket.into_raw_fd());
+                    let kind = RequestKind::Accept;
+                    let result = socket.into_raw_fd();
                     self.completions.push(Completion { kind, slot: listener, result, has_more: true, buffer_id: None });
                 }
                 Err(Errno::AGAIN) => return, // The backlog is empty, possibly because another loop has accepted the connection.
@@ -270,7 +274,8 @@ impl Epoll {
     fn poll_events_ms(&mut self, timeout: Nanos) -> Result<usize, Errno> {
         const { assert!(size_of::<epoll::Event>() == size_of::<libc::epoll_event>()) };
         let timeout_ms = i32::try_from(timeout.0.div_ceil(1_000_000)).unwrap_or(i32::MAX);
-        let (fd, free_slots) = (self.epoll.as_raw_fd(), self.events.spare_capacity_mut());
+        let fd = self.epoll.as_raw_fd();
+        let free_slots = self.events.spare_capacity_mut();
         // SAFETY: `Event` has the layout of `epoll_event`, and the kernel writes at most `free_slots.len()` entries.
         let count =
             unsafe { libc::epoll_wait(fd, free_slots.as_mut_ptr().cast(), free_slots.len() as i32, timeout_ms) };
@@ -292,7 +297,8 @@ impl Kernel for Epoll {
                 self.listeners.resize(self.listeners.len().max(index + 1), fd);
                 self.listeners[index] = fd;
                 // With `EXCLUSIVE`, the kernel wakes only one of the loops that share a listener.
-                let (data, flags) = (encode_tag(RequestKind::Accept, slot), EventFlags::IN | EventFlags::EXCLUSIVE);
+                let data = encode_tag(RequestKind::Accept, slot);
+                let flags = EventFlags::IN | EventFlags::EXCLUSIVE;
                 let result = ioctl_fionbio(listener, true)
                     .and_then(|()| epoll::add(&self.epoll, listener, EventData::new_u64(data), flags));
                 if let Err(error) = result {
@@ -382,7 +388,8 @@ impl Kernel for Epoll {
         // Divide the receive buffers evenly among the ready sockets. The capacity of `events` is the number of buffers.
         let max_buffers = events.capacity() / events.len().max(1);
         for event in events.drain(..) {
-            let ((kind, slot), flags) = (decode_tag(event.data.u64()), event.flags);
+            let (kind, slot) = decode_tag(event.data.u64());
+            let flags = event.flags;
             match kind {
                 RequestKind::Accept => self.try_accept(slot),
                 RequestKind::Receive => {

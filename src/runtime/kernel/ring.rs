@@ -215,7 +215,8 @@ impl Kernel for Ring {
         let mut was_woken = false;
         for entry in self.ring.completion() {
             let (kind, slot) = decode_tag(entry.user_data());
-            let (flags, result) = (entry.flags(), entry.result());
+            let flags = entry.flags();
+            let result = entry.result();
             let has_more = cqueue::more(flags);
             self.pending_requests -= usize::from(!has_more);
             was_woken |= kind == RequestKind::Wake && result != -libc::ECANCELED;
@@ -227,7 +228,8 @@ impl Kernel for Ring {
     }
 
     fn drain(&mut self) {
-        let (mut completions, mut unused_buffers) = (Vec::new(), BufferPool::new(1));
+        let mut completions = Vec::new();
+        let mut unused_buffers = BufferPool::new(1);
         while self.pending_requests > 0 {
             // Cancel in every iteration, because a cancellation misses requests that start while it runs.
             let cancel = opcode::AsyncCancel2::new(types::CancelBuilder::any()).build();

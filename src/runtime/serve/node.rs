@@ -76,7 +76,8 @@ impl<'a> Node<'a> {
         let edge_count = layout::edge_count(loops);
         let wakers = loops.iter().map(|_| new_waker()).collect::<Result<Vec<_>, _>>()?;
         let channel_waker = |from: Endpoint, to: Endpoint| -> Arc<dyn ChannelWaker> {
-            let (from, to) = (from.loop_index(loops), to.loop_index(loops));
+            let from = from.loop_index(loops);
+            let to = to.loop_index(loops);
             if from == to { noop_waker() } else { wakers[to].clone() }
         };
         let (mut core, edge_channels, admin_channels) = tracing::error_span!("recovery")
@@ -202,7 +203,8 @@ impl<'a> Node<'a> {
     fn start_helper_threads(&mut self) -> io::Result<()> {
         let edge_wakers: Vec<_> = (0..self.edges.len()).map(|index| self.waker(Endpoint::Edge(index))).collect();
         for mut worker in self.doors.workers() {
-            let (wakers, pacer) = (edge_wakers.clone(), self.core.order.volume().pacer.clone());
+            let wakers = edge_wakers.clone();
+            let pacer = self.core.order.volume().pacer.clone();
             threads::spawn(worker.name, move || {
                 loop {
                     let edge_index = (worker.work)();
@@ -276,7 +278,8 @@ fn tuning(config: &Config, params: &Params, memory_budget: u64) -> Tuning {
 /// Logs an error if the cluster's membership records a key for this node that differs from `key`, the key in the data directory.
 /// Other members will then reject this node.
 fn check_directory_key(replica: &Replica, key: Option<&DirKey>) {
-    let (member_id, fingerprint) = (replica.member_id(), key.map(DirKey::fingerprint));
+    let member_id = replica.member_id();
+    let fingerprint = key.map(DirKey::fingerprint);
     if replica.keys().iter().any(|(member, key)| *member == member_id && Some(*key) != fingerprint) {
         tracing::error!(
             "the configuration records another key for this data directory, so other members will reject this node: restore \

@@ -147,7 +147,8 @@ impl SimCluster {
     }
 
     fn open_process(&mut self, id: NodeId) -> Result<Process> {
-        let (now, key) = (self.now, self.dir_key(id.0)?);
+        let now = self.now;
+        let key = self.dir_key(id.0)?;
         let disk = &mut self.node(id.0).disk;
         disk.now = now;
         let opened_journal =
@@ -158,11 +159,13 @@ impl SimCluster {
         core.set_signing_key(Some(key), std::array::from_fn(|_| random() as u8));
         core.peers.set_secrets(Secrets::new(self.settings.peer_secret.as_bytes(), false)?);
         core.peers.set_listen_port(address(id).port());
-        let ((requests_tx, requests), (responses, responses_rx)) = (channel(64), channel(64));
+        let (requests_tx, requests) = channel(64);
+        let (responses, responses_rx) = channel(64);
         core.peers.set_mailbox(Mailbox { requests: requests_tx, responses: responses_rx });
 
         let args = Args::from_toml(&self.settings.doors_toml).map_err(anyhow::Error::msg)?;
-        let (data_dir, doors) = (Path::new("data"), &args.per_door());
+        let data_dir = Path::new("data");
+        let doors = &args.per_door();
         let node_settings = NodeSettings { id, data_dir, peer: Some(address(id)), has_tls: false, doors };
         let (addresses, mut configs) = args.validate(&node_settings).map_err(anyhow::Error::msg)?;
         let stop = || panic!("a client has stopped a node");

@@ -159,7 +159,9 @@ impl<'a> Execution<'a> {
         let dict = call.dictionary(self.object_ids(protocol));
         let open_client = self.clients.remove(&(protocol, is_anonymous)).filter(|(slot, _)| self.node.is_open(*slot));
         let (mut slot, mut client) = open_client.unwrap_or_else(|| self.connect(protocol, is_anonymous));
-        let (mut events, mut pipelined_bytes, mut queued_bytes) = (Vec::new(), Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut pipelined_bytes = Vec::new();
+        let mut queued_bytes = 0;
         let repetitions =
             if call.uses_new_connections { call.repetitions.min(CONNECTIONS_MAX) } else { call.repetitions };
         let text_bytes: usize = dict.texts.iter().map(Vec::len).sum();
@@ -170,7 +172,8 @@ impl<'a> Execution<'a> {
                 (slot, client) = self.connect(protocol, is_anonymous);
                 handshake_bytes += self.cost.received_bytes - received_before;
             }
-            let (mut bytes, start) = (Vec::new(), cpu_time(libc::CLOCK_THREAD_CPUTIME_ID));
+            let mut bytes = Vec::new();
+            let start = cpu_time(libc::CLOCK_THREAD_CPUTIME_ID);
             let name =
                 client.write_call(&mut Rng::new(call.seed), &dict.advanced(index * dict.width.max(1)), &mut bytes);
             // Leave the connection's last request unfinished by dropping its last byte. The etcd client is exempt: it uses
@@ -225,7 +228,8 @@ impl<'a> Execution<'a> {
 
     /// Opens a connection and completes the protocol's handshake.
     fn connect(&mut self, protocol: Protocol, is_anonymous: bool) -> (u32, Box<dyn RandomClient>) {
-        let (slot, mut client) = (self.next_slot, protocol.client(is_anonymous));
+        let slot = self.next_slot;
+        let mut client = protocol.client(is_anonymous);
         self.next_slot += 1;
         self.play(Event::Connect { slot, protocol, is_anonymous });
         let mut out = client.connect(&mut Rng::new(0));
@@ -266,7 +270,8 @@ impl<'a> Execution<'a> {
         if let Some(file) = self.recording {
             recording::write_event(file, &event).expect("cannot write a temporary file");
         }
-        let (received_before, logged_bytes) = (node.ports.sent_bytes, node.ports.logged_bytes);
+        let received_before = node.ports.sent_bytes;
+        let logged_bytes = node.ports.logged_bytes;
         node.play(event, |turn| {
             let time = meter.turn_time(&turn);
             *elapsed += time;

@@ -167,8 +167,8 @@ impl Call {
 
     fn base_dictionary(&self, ids: &[Vec<u8>]) -> Dictionary {
         let expand = |text: &Text| {
-            let (piece, counter) =
-                (PIECES[text.piece], if text.has_counter { COUNTER_BASE.to_string() } else { String::new() });
+            let piece = PIECES[text.piece];
+            let counter = if text.has_counter { COUNTER_BASE.to_string() } else { String::new() };
             let length = text.length.saturating_sub(counter.len()).max(1);
             (piece.repeat(length.div_ceil(piece.len().max(1))) + &counter).into_bytes()
         };
@@ -203,7 +203,9 @@ impl Call {
     pub fn enlarge_list_and_texts(&mut self, length: usize, ids: &[Vec<u8>], sizes: &SizeGenerator, rng: &mut Rng) {
         *self = Call { repetitions: 1, width: 0, depth: 0, uses_new_connections: false, ..self.clone() };
         self.texts.iter_mut().for_each(|text| text.length = 1);
-        let (first_group, mut total_bytes, mut element_bytes) = (rng.below(LIST_GROUPS), 0, 0);
+        let first_group = rng.below(LIST_GROUPS);
+        let mut total_bytes = 0;
+        let mut element_bytes = 0;
         for group in first_group..first_group + LIST_GROUPS {
             self.list_group = Some(group % LIST_GROUPS);
             (total_bytes, element_bytes) = self.encoded_lengths(ids);
@@ -212,7 +214,8 @@ impl Call {
                 break;
             }
         }
-        let (mut text_lengths, texts_to_try) = ([1; 3], *rng.pick(&[0, 0, 1, 2, 3, 3]));
+        let mut text_lengths = [1; 3];
+        let texts_to_try = *rng.pick(&[0, 0, 1, 2, 3, 3]);
         for (index, count) in text_lengths.iter_mut().enumerate().take(texts_to_try) {
             // Lengthen the text slightly as a probe. If the request grows but its list elements do not, the text is used only
             // outside the list.
@@ -293,7 +296,8 @@ impl Step {
 impl Program {
     /// Returns the dimensions that may affect the cost of the last request, each with its current size.
     pub fn dimensions(&self) -> Vec<(Dimension, usize)> {
-        let (mut dimensions, mut length) = (Vec::new(), 1);
+        let mut dimensions = Vec::new();
+        let mut length = 1;
         for (index, step) in self.steps.iter().enumerate() {
             let Step::Call(call) = step else { continue };
             length = call.texts.iter().fold(length, |length, text| length.max(text.length));
@@ -344,8 +348,8 @@ impl fmt::Display for Step {
             Step::Close => write!(f, "all connections"),
             Step::Wait { millis } => write!(f, "{millis} ms"),
             Step::Call(call) => {
-                let (Call { repetitions, width, depth, .. }, lengths) =
-                    (call, call.texts.each_ref().map(|text| text.length));
+                let Call { repetitions, width, depth, .. } = call;
+                let lengths = call.texts.each_ref().map(|text| text.length);
                 write!(f, "{repetitions} times, width {width}, depth {depth}, texts {lengths:?}")?;
                 let flags = [
                     (call.uses_new_connections, "new connections"),

@@ -66,9 +66,12 @@ impl Recording {
     fn replay(&self, count: Option<usize>) -> Vec<Turn> {
         crate::on_new_thread(|| {
             planted::set_enabled(false);
-            let (mut node, mut turns, mut work) = (Node::new(self.setup), Vec::new(), 0);
+            let mut node = Node::new(self.setup);
+            let mut turns = Vec::new();
+            let mut work = 0;
             planted::set_enabled(true);
-            let (mut events, mut should_continue) = (self.events.iter(), true);
+            let mut events = self.events.iter();
+            let mut should_continue = true;
             while should_continue && let Some(event) = events.next() {
                 node.play(event.clone(), |turn| {
                     work += turn.work;
@@ -82,12 +85,15 @@ impl Recording {
     }
 
     pub fn decode(file: &[u8]) -> Option<Recording> {
-        let (mut decompressed, mut recording) = (Vec::new(), Recording::default());
+        let mut decompressed = Vec::new();
+        let mut recording = Recording::default();
         GzDecoder::new(file).read_to_end(&mut decompressed).ok()?;
         let mut rest = &decompressed[..];
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
             let mut fields = str::from_utf8(&rest[..end]).ok()?.split(' ');
-            let (tag, number, length) = (fields.next()?, fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+            let tag = fields.next()?;
+            let number = fields.next()?.parse().ok()?;
+            let length = fields.next()?.parse().ok()?;
             let bytes;
             (bytes, rest) = rest[end + 1..].split_at_checked(length)?;
             let parse_protocol = || Protocol::value_variants().get(usize::from(*bytes.first()?)).copied();

@@ -128,7 +128,8 @@ impl Candidates {
     /// Offers each step of `outcome` as a candidate for every metric. A step is kept if it beats the best score of its call. Its
     /// program then consists of the step and the writes that came before it.
     fn offer(&mut self, outcome: &Outcome) {
-        let (initial_state, mut writes) = (outcome.program.initial_state, Vec::new());
+        let initial_state = outcome.program.initial_state;
+        let mut writes = Vec::new();
         for (step, cost) in outcome.program.steps.iter().zip(&outcome.costs) {
             let Step::Call(call) = step else { continue };
             if cost.added_records > 0 {
@@ -141,10 +142,8 @@ impl Candidates {
                 self.reading_calls.insert((call.protocol, call.index));
             }
             for metric in Metric::ALL {
-                let (group, score) = (
-                    self.groups.entry((metric, metric.comparison_group(initial_state.keys))).or_default(),
-                    metric.score(call, cost),
-                );
+                let group = self.groups.entry((metric, metric.comparison_group(initial_state.keys))).or_default();
+                let score = metric.score(call, cost);
                 let slot = group.slots.entry((cost.name.clone(), cost.logged_bytes > 0)).or_default();
                 if score > slot.best.as_ref().map_or(0.0, |best| best.score) {
                     let steps = writes.iter().copied().chain([step]).cloned().collect();
@@ -229,7 +228,8 @@ impl Search<'_> {
 
     /// Takes the most promising candidate, and varies and enlarges it in an attempt to break a `Rule`.
     pub fn scale(&mut self, rng: &mut Rng) -> Result<()> {
-        let (mut candidates, time_before) = (std::mem::take(&mut self.candidates), self.time_spent);
+        let mut candidates = std::mem::take(&mut self.candidates);
+        let time_before = self.time_spent;
         let mut variants = Vec::new();
         if let Some(slot) = candidates.select()
             && let Some(mut candidate) = slot.best.take()
@@ -296,7 +296,8 @@ impl Search<'_> {
     /// If the cost of the last step depends on the length of a list, runs variants with a different last element, because one
     /// element can change how the server executes the whole list. Half of the variants are sent by an anonymous client.
     fn vary_last_element(&mut self, candidate: &mut Candidate, rng: &mut Rng) -> Result<Vec<Outcome>> {
-        let (mut program, mut outcomes) = (candidate.program.clone(), Vec::new());
+        let mut program = candidate.program.clone();
+        let mut outcomes = Vec::new();
         let last_index = program.steps.len() - 1;
         if let Step::Call(call @ Call { width: 1.., last_element_seed: None, .. }) = program.steps[last_index].clone()
             && (candidate.has_timed_out
@@ -322,7 +323,8 @@ impl Search<'_> {
 
     /// Enlarges the program's dimensions in turn, so that no single dimension uses up the maximum size of a request.
     fn enlarge(&mut self, candidate: &mut Candidate) -> Result<()> {
-        let (mut growing_dimensions, mut limited_dimensions) = (candidate.program.dimensions(), Vec::new());
+        let mut growing_dimensions = candidate.program.dimensions();
+        let mut limited_dimensions = Vec::new();
         while let Some((dimension, size)) = growing_dimensions.pop() {
             let larger_size = (size * GROWTH_FACTOR).min(dimension.max_size()).min(self.sizes.max);
             if larger_size > size {
@@ -350,7 +352,8 @@ impl Search<'_> {
 
     /// Increases the repetitions of the last request, as long as each increase brings the step closer to the limit of some rule.
     fn repeat(&mut self, program: &Program) -> Result<()> {
-        let (dimension, limit) = (Dimension::Repetitions(program.steps.len() - 1), self.args.turn_limit());
+        let dimension = Dimension::Repetitions(program.steps.len() - 1);
+        let limit = self.args.turn_limit();
         let mut previous_utilizations = [0.0; Rule::ALL.len()];
         for repetitions in [1, 6, 36, 216, 1296] {
             let outcome = self.try_execute(&program.resized(dimension, repetitions), 2 * limit)?;

@@ -113,7 +113,8 @@ impl Search<'_> {
             Meter { turn_limit: args.turn_limit(), is_repeatable: args.executions.is_some(), step_timeout: None };
         let sizes = SizeGenerator::from_source(args.size_max);
         let build_kind = if cfg!(debug_assertions) { "with debug assertions" } else { "without debug assertions" };
-        let (Args { seed, keys, .. }, limit_count) = (args, sizes.limits.len());
+        let Args { seed, keys, .. } = args;
+        let limit_count = sizes.limits.len();
         println!(
             "cost search: {protocol:?}, seed {seed}, limit {:?}, {keys} keys, {limit_count} sizes, {build_kind}",
             meter.turn_limit
@@ -354,7 +355,8 @@ impl Search<'_> {
 
     /// Minimizes the program by removing ever shorter runs of steps, and keeps each removal after which the finding still occurs.
     fn shrink(&mut self, mut smallest_outcome: Outcome, signature: &str) -> Outcome {
-        let (mut index, mut run_length) = (0, smallest_outcome.program.steps.len());
+        let mut index = 0;
+        let mut run_length = smallest_outcome.program.steps.len();
         for _ in 0..SHRINKS_MAX {
             let last_index = smallest_outcome.program.steps.len().saturating_sub(1);
             if index >= last_index {

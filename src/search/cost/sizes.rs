@@ -83,7 +83,8 @@ fn evaluate(text: &str) -> Option<usize> {
     }
     for operator in ["<<", "+", "-", "*"] {
         let Some((left, right)) = text.rsplit_once(operator) else { continue };
-        let (left, right) = (evaluate(left)?, evaluate(right)?);
+        let left = evaluate(left)?;
+        let right = evaluate(right)?;
         return match operator {
             "<<" => left.checked_shl(right as u32),
             "+" => left.checked_add(right),

@@ -105,7 +105,8 @@ impl Target {
 
 /// Inserts up to three consecutive records of `other` into `input`.
 pub fn cross_over(input: &[u8], other: &[u8], seed: u64) -> Vec<u8> {
-    let (rng, mut parts) = (&mut Rng::new(seed), Vec::from_iter(records(input)));
+    let rng = &mut Rng::new(seed);
+    let mut parts = Vec::from_iter(records(input));
     let [index, from, count] =
         [parts.len(), records(other).count().max(2) - 1, 3].map(|max| rng.between(1, max as u64) as usize);
     parts.splice(index..index, records(other).skip(from).take(count));

@@ -28,7 +28,8 @@ pub fn write(node: &mut Node, protocol: Protocol, count: usize, value_bytes: usi
         keys.push(prefix.to_owned());
         keys.extend((COUNTER_BASE..).take(count * share / 100).map(|index| format!("{prefix}/{index}")));
     }
-    let (slot, mut grpc) = (0, GrpcClient::default());
+    let slot = 0;
+    let mut grpc = GrpcClient::default();
     let (protocol, bytes) = match protocol.write_protocol() {
         Protocol::Zk => (Protocol::Zk, protocol.client(false).connect(&mut Rng::new(0))),
         Protocol::Consul => (Protocol::Consul, Vec::new()),

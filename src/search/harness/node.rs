@@ -195,7 +195,9 @@ impl Node {
     /// Submits one command to `realm` for each pair of kind and payload, and runs until they are applied. Panics if they never
     /// are.
     pub(crate) fn commit(&mut self, realm: RealmId, payloads: &[(u8, Vec<u8>)]) {
-        let (origin, first_sequence, mut commands) = (self.origin, self.submitted_commands + 1, Vec::new());
+        let origin = self.origin;
+        let first_sequence = self.submitted_commands + 1;
+        let mut commands = Vec::new();
         for (sequence, (kind, payload)) in (first_sequence..).zip(payloads) {
             let envelope = Envelope { realm: realm as u8, kind: *kind, origin, sequence, ..Envelope::default() };
             envelope.write(payload, &mut commands);
@@ -236,7 +238,9 @@ impl Node {
     /// Gives each stage one turn. Returns the time at which the next round is due, or `None` if `should_continue` has ended the
     /// run.
     fn round(&mut self, should_continue: &mut dyn FnMut(Turn) -> bool) -> Option<Nanos> {
-        let (now, events, mut merged_turn) = (self.ports.now, self.next_events(), ports::Turn::IDLE);
+        let now = self.ports.now;
+        let events = self.next_events();
+        let mut merged_turn = ports::Turn::IDLE;
         self.cpu_time_since_last_call();
         if self.job_ends_at.take_if(|end| *end <= now).is_some() && self.passwords.has_tasks() {
             should_continue(self.measure("passwords", |node| _ = node.passwords.run_next_job())).then_some(())?;
@@ -271,7 +275,8 @@ impl Node {
 
     fn measure(&mut self, stage: &'static str, f: impl FnOnce(&mut Node)) -> Turn {
         let total_work = |node: &Node| node.edge.total_work() + node.core.apply.total_work();
-        let (work_before, has_backlog) = (total_work(self), self.has_backlog());
+        let work_before = total_work(self);
+        let has_backlog = self.has_backlog();
         let ((), growth) = heap::measure(|| f(self));
         let peak_bytes = (self.allocated_bytes + growth.peak_bytes).max(0) as usize;
         self.allocated_bytes += growth.net_bytes;
@@ -320,7 +325,9 @@ impl Node {
 
     /// Takes up to about `ROUND_BYTES` of queued input for the next round. Bytes for paused connections stay in the queue.
     fn next_events(&mut self) -> Vec<Event> {
-        let (mut events, mut remaining_bytes, mut index) = (Vec::new(), ROUND_BYTES, 0);
+        let mut events = Vec::new();
+        let mut remaining_bytes = ROUND_BYTES;
+        let mut index = 0;
         while remaining_bytes > 0 && index < self.input.len() {
             if self.is_paused(&self.input[index].0) {
                 index += 1;
@@ -343,7 +350,8 @@ impl Node {
     }
 
     fn deliver(&mut self, event: &Event) {
-        let (local_address, mut datagrams) = (SocketAddr::from(([127, 0, 0, 1], 9)), Datagrams::default());
+        let local_address = SocketAddr::from(([127, 0, 0, 1], 9));
+        let mut datagrams = Datagrams::default();
         let event = match *event {
             Event::Connect { slot, protocol, is_anonymous } => {
                 let identity = Identity { subject: format!("CN={}", fixture::USER), ..Identity::default() };

@@ -147,7 +147,8 @@ impl Client {
     }
 
     fn random_kv_call(&mut self, oracle: &Oracle) -> (PendingCall, Request) {
-        let (key, value) = (format!("k/{}", self.rng.below(6)), self.next_value());
+        let key = format!("k/{}", self.rng.below(6));
+        let value = self.next_value();
         match self.rng.below(200) {
             // Write many keys in one transaction, so that a later deletion of the whole range needs several commands in the log.
             0..=3 => {
@@ -214,8 +215,8 @@ impl Client {
                 {
                     bail!("lease {lease:x} has ended {} ms early", expires_at.since(now).as_millis());
                 }
-                let (revision, expires_at) =
-                    (header_revision(&response), sent_at.plus(Nanos::from_millis(TTL_S * 1000)));
+                let revision = header_revision(&response);
+                let expires_at = sent_at.plus(Nanos::from_millis(TTL_S * 1000));
                 match pending_call {
                     PendingCall::Write(value) if code == 0 => {
                         self.revision = revision;

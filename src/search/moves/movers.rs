@@ -148,14 +148,12 @@ impl Node {
         let servers =
             (1..=INITIAL_NODES).map(|id| Endpoint { address: format!("old-{id}:2379"), is_tls: false }).collect();
         let create_spool = Box::new(|| Ok(Box::new(MemorySpool(Vec::new())) as Box<dyn Spool>));
-        let (services, mailbox) = (
-            Services {
-                user: Some(("root".into(), super::requests::PASSWORD.into())),
-                random: simulated::random,
-                create_spool,
-            },
-            Arc::new(Mailbox::new(|| {})),
-        );
+        let services = Services {
+            user: Some(("root".into(), super::requests::PASSWORD.into())),
+            random: simulated::random,
+            create_spool,
+        };
+        let mailbox = Arc::new(Mailbox::new(|| {}));
         let mover = Mover::new(
             Config { servers, has_client_cert: false },
             services,

@@ -79,7 +79,8 @@ pub fn run(world: World<'_>) -> Result<()> {
                 RestartLeader,
             ],
         };
-        let (action, phase) = (*operator.world.rng.pick(actions), operator.world.move_state().phase);
+        let action = *operator.world.rng.pick(actions);
+        let phase = operator.world.move_state().phase;
         operator.world.record(format!("times {action:?} in the phase {phase:?}"), ());
         operator
             .act(action)
@@ -107,7 +108,8 @@ impl Operator<'_> {
 
     /// Starts the move from a source that may have a user, with or without authentication.
     fn begin(&mut self) -> Result<()> {
-        let (world, empty_source) = (&mut self.world, new_cluster(1, 1, false)?.back_up());
+        let world = &mut self.world;
+        let empty_source = new_cluster(1, 1, false)?.back_up();
         // A source with the target's id stands for the target's own address.
         world.clusters[SOURCE].restore(new_cluster(TARGET_ID, 1, false)?.back_up())?;
         world.idle(2500)?;
@@ -258,7 +260,8 @@ impl Operator<'_> {
 
     /// Checks that the target notices a mistake in time. In half of the cases a leading target has writes meanwhile.
     fn expect_reaction(&mut self) -> Result<()> {
-        let (deadline, token) = (self.world.now.plus(REACTION_TIME), self.world.log_in(TARGET, "root", PASSWORD)?);
+        let deadline = self.world.now.plus(REACTION_TIME);
+        let token = self.world.log_in(TARGET, "root", PASSWORD)?;
         let burst_size = if self.is_leading() { *self.world.rng.pick(&[0, 5]) } else { 0 };
         while self.world.now < deadline {
             let request = || rpc::PUT.encode(&clients::put("busy", b"", 0));
@@ -292,7 +295,8 @@ impl Operator<'_> {
     fn check_service(&mut self) -> Result<()> {
         self.world.wait_for("the load", None, |world| world.move_state().phase != Phase::Loading)?;
         self.world.idle(100)?;
-        let (key, token) = (self.new_key(), self.world.log_in(TARGET, "root", PASSWORD)?);
+        let key = self.new_key();
+        let token = self.world.log_in(TARGET, "root", PASSWORD)?;
         self.world.put(TARGET, &key, &token)?.map_err(Error::msg).context("the target rejects a write")?;
         self.keys.push(key);
         for key in self.keys.clone().iter().rev() {

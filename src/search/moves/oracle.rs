@@ -50,7 +50,8 @@ impl Oracle {
                 continue;
             }
             if side == TARGET && move_state.loads > self.load_count {
-                let (old_revision, new_revision) = (self.scanned_revisions[TARGET], kv.revision());
+                let old_revision = self.scanned_revisions[TARGET];
+                let new_revision = kv.revision();
                 ensure!(
                     new_revision >= old_revision,
                     "a reload has moved the target from revision {old_revision} back to {new_revision}"
@@ -62,7 +63,8 @@ impl Oracle {
             if kv.revision() <= scanned_revision {
                 continue;
             }
-            let (view, mut changes_by_revision) = (kv.read_view(), BTreeMap::<u64, Vec<Change>>::new());
+            let view = kv.read_view();
+            let mut changes_by_revision = BTreeMap::<u64, Vec<Change>>::new();
             view.walk(&mut view.walk_after(scanned_revision), &mut { usize::MAX }, |change| {
                 let value = (!change.is_deletion).then(|| change.record.value.to_vec());
                 changes_by_revision.entry(change.revision.0).or_default().push((change.record.key.to_vec(), value));

@@ -95,7 +95,8 @@ impl World<'_> {
         request: &M,
         token: &str,
     ) -> Result<Response<R>> {
-        let ((conn, mut grpc), mut response) = (self.send(side, rpc.encode(request), token, true), R::default());
+        let (conn, mut grpc) = self.send(side, rpc.encode(request), token, true);
+        let mut response = R::default();
         for _ in 0..10_000 {
             self.idle(1)?;
             for event in grpc.receive(&self.clusters[side].receive(conn).unwrap_or_default(), &mut Vec::new())? {

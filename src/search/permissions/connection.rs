@@ -71,7 +71,8 @@ impl Connection {
             _ => CloseMode::Graceful,
         };
         let writes_left = if plan.protocol == Protocol::Peer { 1 } else { rng.between(1, 8) };
-        let (sent_at, received_at) = (cluster.now(), cluster.now());
+        let sent_at = cluster.now();
+        let received_at = cluster.now();
         let (calls, raw_tail, decoded_tail) = Default::default();
         Connection {
             plan,
@@ -114,7 +115,8 @@ impl Connection {
 
     /// Sends the next requests if they are due. Returns false if the client is done.
     pub fn write(&mut self, cluster: &mut dyn Cluster) -> bool {
-        let (now, ResponseCounts { accepted, rejected }) = (cluster.now(), self.response_counts());
+        let now = cluster.now();
+        let ResponseCounts { accepted, rejected } = self.response_counts();
         let is_due = accepted + rejected >= self.calls.len() as u64 || now > self.sent_at + RESPONSE_WAIT;
         if self.writes_left > 0 && is_due && self.client.is_ready() {
             self.writes_left -= 1;
@@ -124,7 +126,8 @@ impl Connection {
                 CloseMode::AfterDelay(_) if self.writes_left == 0 => self.rng.between(1, 32),
                 _ => self.rng.between(1, 8),
             };
-            let (mut out, mut start) = (Vec::new(), 0);
+            let mut out = Vec::new();
+            let mut start = 0;
             for _ in 0..request_count {
                 start = out.len();
                 self.calls.push(self.client.write_call(&mut self.rng, &self.plan.dict, &mut out));

@@ -66,7 +66,8 @@ impl ExpiringKey {
     /// still exists although it should have expired by then.
     pub fn has_expired(&self, state: &State, read_at: Duration) -> Result<bool> {
         let ExpiringKey { realm, name, ttl, started_at } = self;
-        let (exists, age) = (state.contains(*realm, name), read_at.saturating_sub(*started_at));
+        let exists = state.contains(*realm, name);
+        let age = read_at.saturating_sub(*started_at);
         ensure!(
             !exists || age <= *ttl,
             "a protected lease or session was kept alive: {realm:?} {name} still exists after {age:.1?}, the limit is {ttl:?}"

@@ -161,7 +161,8 @@ impl Owner<'_> {
             self.consul("POST", "query", json!({ "Name": zone, "Service": service }))?;
             // A prepared query runs with its stored token for every caller. This query therefore selects a service without
             // instances, so that running it legitimately reveals no secret.
-            let (name, token) = (format!("{zone}-token"), Role::Owner.account().secret);
+            let name = format!("{zone}-token");
+            let token = Role::Owner.account().secret;
             let query = json!({ "Name": name, "Token": token, "Service": { "Service": "absent" } });
             self.consul("POST", "query", query)?;
         }

@@ -135,7 +135,8 @@ impl<'a> Owner<'a> {
                 conn
             });
             self.cluster.send(conn, request);
-            let (sent_at, mut input) = (self.cluster.now(), Vec::new());
+            let sent_at = self.cluster.now();
+            let mut input = Vec::new();
             let result = loop {
                 self.cluster.wait(Duration::from_micros(200))?;
                 match self.cluster.receive(conn) {

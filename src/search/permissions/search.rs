@@ -69,7 +69,8 @@ impl<'a> Search<'a> {
             }
         }
         ensure!(!protocols.is_empty(), "a simulated cluster has no admin port; pass --server");
-        let (mut owner, mut rng) = (Owner::new(cluster), Rng::new(seed));
+        let mut owner = Owner::new(cluster);
+        let mut rng = Rng::new(seed);
         let has_etcd_keys = protocols.iter().any(|protocol| protocol.profile().realms == [Realm::Kv]);
         owner.set_up(|owner| match has_etcd_keys {
             true => Loan::new(owner, &mut rng, Revocation::EnableAuth).run(Realm::Kv),

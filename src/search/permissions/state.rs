@@ -222,7 +222,8 @@ impl State {
 
     /// Fails if a protected object was created, changed or deleted.
     pub fn compare(&self, previous_state: &State) -> Result<()> {
-        let (old, new) = (previous_state.protected_contents(), self.protected_contents());
+        let old = previous_state.protected_contents();
+        let new = self.protected_contents();
         let Some(id) = old.keys().chain(new.keys()).find(|id| old.get(*id) != new.get(*id)) else {
             return Ok(());
         };

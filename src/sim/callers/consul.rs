@@ -61,7 +61,8 @@ impl ConsulClient {
     fn random_request(&mut self, now: Nanos, shared: &mut SharedState) -> (PendingRequest, Vec<u8>) {
         let key = format!("k{}", self.conn.rng.below(KEY_COUNT));
         let value = STANDARD.encode(format!("{}-{}", self.conn.client_id, shared.next_id()));
-        let (min_index, seen_index) = (shared.consul.min_index(&key), self.seen_indexes.get(&key).copied());
+        let min_index = shared.consul.min_index(&key);
+        let seen_index = self.seen_indexes.get(&key).copied();
         let txn_request = |fields: Value| encode_request("PUT", "txn", &json!([{ "KV": fields }]).to_string());
         let read_request = |parameters: &str, min_index| {
             let bytes = encode_request("GET", &format!("kv/{key}{parameters}"), "");
@@ -152,8 +153,8 @@ impl ConsulClient {
                 bail!("22: a destroyed session is still usable");
             }
             (PendingRequest::Lock, 200) => {
-                let (lock_index, session) =
-                    (number_field(kv_result, "LockIndex"), self.session.clone().unwrap_or_default());
+                let lock_index = number_field(kv_result, "LockIndex");
+                let session = self.session.clone().unwrap_or_default();
                 let holder = shared.consul.lock_holders.entry(lock_index).or_insert_with(|| session.clone());
                 ensure!(*holder == session, "29: two sessions hold the lock with lock index {lock_index}");
             }

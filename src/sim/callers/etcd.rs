@@ -126,7 +126,8 @@ impl EtcdClient {
             return self.renew(now, shared, out, lease);
         }
         let unique_id = shared.next_id();
-        let (rng, leases) = (&mut self.conn.rng, &self.leases);
+        let rng = &mut self.conn.rng;
+        let leases = &self.leases;
         let mut generator = OpGenerator { rng, compacted, revision, open_end: HOT_KEYS_END, leases };
         match choice {
             0..25 => {
@@ -274,7 +275,8 @@ impl EtcdClient {
     }
 
     fn read(&mut self, now: Nanos, shared: &SharedState, out: &mut Vec<u8>, range: Range) {
-        let (is_local, is_streamed) = (self.conn.rng.chance(0.3), self.conn.rng.chance(0.2));
+        let is_local = self.conn.rng.chance(0.3);
+        let is_streamed = self.conn.rng.chance(0.2);
         let is_streamed = is_streamed && range.flags & flag::DESCEND == 0;
         let message = RangeRequest { serializable: is_local, ..range_request(&range) }.encode_to_vec();
         let path = if is_streamed { rpc::RANGE_STREAM.path } else { rpc::RANGE.path };

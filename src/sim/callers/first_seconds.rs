@@ -172,7 +172,8 @@ impl World {
     /// Kills all members and restarts one. Returns the time at which the others restart.
     fn kill_all_and_restart_one(&mut self) -> Nanos {
         let members = self.machines.members();
-        let (first_node, is_power_loss) = (*self.fault_rng.pick(&members), self.fault_rng.chance(0.5));
+        let first_node = *self.fault_rng.pick(&members);
+        let is_power_loss = self.fault_rng.chance(0.5);
         let downtime = READ_TIMEOUT.plus(Nanos::from_millis(self.fault_rng.between(100, 1_000)));
         self.log(|| format!("all members are killed, and node {first_node} returns alone"));
         self.stats.outages += 1;
@@ -194,7 +195,8 @@ impl World {
 
 impl FirstSeconds {
     fn on_start(&mut self, world: &mut World, node: NodeId) {
-        let (incarnation, boot) = (world.machines[node].incarnation, world.machines[node].boot);
+        let incarnation = world.machines[node].incarnation;
+        let boot = world.machines[node].boot;
         let previous_record =
             self.nodes.remove(&node).filter(|previous_record| previous_record.incarnation == incarnation);
         let own_progress = previous_record.map(|previous_record| previous_record.durable_progress);
@@ -233,7 +235,8 @@ impl FirstSeconds {
         for door in Door::ALL {
             if self.reads.values().all(|read| (read.node, read.boot, read.reader.door) != (node, boot, door)) {
                 self.dial_count += 1;
-                let (reader, requires_response) = (Reader::new(door, min_progress), durable_progress.must_serve());
+                let reader = Reader::new(door, min_progress);
+                let requires_response = durable_progress.must_serve();
                 let read = PendingRead { node, boot, conn: None, sent_at: world.now, requires_response, reader };
                 self.reads.insert(self.dial_count, read);
                 world.net.for_node(door.machine()).dial(self.dial_count, address(node));
@@ -244,9 +247,11 @@ impl FirstSeconds {
     fn expire_reads(&mut self, world: &mut World) {
         let now = world.now;
         for (_, read) in self.reads.extract_if(.., |_, read| now.since(read.sent_at) > READ_TIMEOUT) {
-            let (node, door) = (read.node, read.reader.door);
+            let node = read.node;
+            let door = read.reader.door;
             if read.requires_response && world.machines[node].boot == read.boot {
-                let (timeout_ms, status) = (READ_TIMEOUT.as_millis(), world.describe_node(node));
+                let timeout_ms = READ_TIMEOUT.as_millis();
+                let status = world.describe_node(node);
                 world.fail(format!(
                     "38: node {node} does not serve a local read ({door:?}) within {timeout_ms} ms: {status}"
                 ));

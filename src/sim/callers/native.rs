@@ -102,7 +102,9 @@ impl NativeClient {
         let unique_id = shared.next_id();
         let revision = shared.acked_revision.max(1);
         let compacted = shared.oracle.model.compacted.min(revision);
-        let (rng, workload, leases) = (&mut self.conn.rng, &shared.workload, &self.leases);
+        let rng = &mut self.conn.rng;
+        let workload = &shared.workload;
+        let leases = &self.leases;
         let action = NativeGenerator { rng, workload, compacted, revision, leases }.generate(unique_id);
         match action {
             NativeAction::Write(write) => {
@@ -197,7 +199,9 @@ impl NativeClient {
     fn on_error(&mut self, request_id: u64, code: u16) -> Result<()> {
         use ErrorCode::{BadRequestId, ServerBehind, Unconfirmed, UnknownOutcome};
         let pending = self.pending_requests.remove(&request_id);
-        let (was_pending, error, status) = (pending.is_some(), ErrorCode::from_code(code), Status::from_code(code));
+        let was_pending = pending.is_some();
+        let error = ErrorCode::from_code(code);
+        let status = Status::from_code(code);
         match (pending, error, status) {
             (Some(PendingRequest::Write { payload_hash, write, .. }), Some(UnknownOutcome), _) => {
                 if self.session.is_some() {
@@ -294,7 +298,8 @@ impl NativeClient {
 
 /// Converts the archive of a range read to the reply that the oracle checks.
 fn archive_to_reply(archive: &[u8]) -> Option<Vec<u8>> {
-    let (found, mut out) = (ops::Found::open(archive)?, Vec::new());
+    let found = ops::Found::open(archive)?;
+    let mut out = Vec::new();
     let start = reply::begin(&mut out);
     out.extend(found.count.to_native().to_le_bytes());
     out.extend([found.kvs.len(), found.next.len()].map(|len| (len as u32).to_le_bytes()).as_flattened());

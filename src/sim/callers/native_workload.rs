@@ -54,7 +54,8 @@ fn folder_range(folder: u64) -> (Vec<u8>, Vec<u8>) {
 
 impl NativeGenerator<'_> {
     fn op_generator(&mut self) -> OpGenerator<'_> {
-        let (compacted, revision) = (self.compacted, self.revision);
+        let compacted = self.compacted;
+        let revision = self.revision;
         OpGenerator { rng: self.rng, compacted, revision, open_end: HOT_KEYS_END, leases: self.leases }
     }
 

@@ -96,7 +96,8 @@ impl ModelOracle {
         if header.index < self.next_index {
             return Ok(());
         }
-        let (index, next_index) = (header.index, self.next_index);
+        let index = header.index;
+        let next_index = self.next_index;
         ensure!(index == next_index, "10: batch {index} is applied, but no node has applied {next_index}");
         self.next_index = header.index.next();
         self.time = header.ticks;
@@ -105,7 +106,8 @@ impl ModelOracle {
         }
         for command in Command::decode_all(batch.body()) {
             if self.accept_sequence(&command) {
-                let (realm, level) = (RealmId::from_byte(command.envelope.realm), self.level);
+                let realm = RealmId::from_byte(command.envelope.realm);
+                let level = self.level;
                 ensure!(
                     level >= quorate_realms::machine::OLDEST_LEVEL
                         || !matches!(realm, Some(RealmId::Kv | RealmId::Tree)),
@@ -115,7 +117,8 @@ impl ModelOracle {
                     Some(RealmId::Core) => self.on_core(header.ticks, &command)?,
                     Some(RealmId::Kv) => self.on_kv(header.ticks, &command)?,
                     Some(RealmId::Tree) => {
-                        let (wall_ms, ticks) = (header.wall_ms, header.ticks);
+                        let wall_ms = header.wall_ms;
+                        let ticks = header.ticks;
                         self.on_tree(&ApplyContext { index, wall_ms, ticks, ..ApplyContext::default() }, &command)?;
                     }
                     _ => {}
@@ -128,7 +131,8 @@ impl ModelOracle {
     /// Decides whether to apply a command, and records its sequence number. The command must be the next in its origin's
     /// sequence. It is rejected if a command from a later boot of the same node has already been applied.
     fn accept_sequence(&mut self, command: &Command<'_>) -> bool {
-        let (origin, sequence) = (command.envelope.origin, command.envelope.sequence);
+        let origin = command.envelope.origin;
+        let sequence = command.envelope.sequence;
         if origin == Origin::default() {
             return true;
         }
@@ -180,7 +184,8 @@ impl ModelOracle {
             ops::EXPIRE => {
                 let (words, _) = command.payload.as_chunks::<8>();
                 let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
-                let (lease, seen_renewal) = (words.next().unwrap_or(0), words.next());
+                let lease = words.next().unwrap_or(0);
+                let seen_renewal = words.next();
                 let Some(ttl) = self.model.leases.get(&lease).copied() else { return Ok(()) };
                 let (granted_at, renewed_at) = self.lease_times.get(&lease).copied().unwrap_or_default();
                 if seen_renewal.is_some_and(|seen_renewal| seen_renewal != renewed_at.0) {
@@ -244,7 +249,8 @@ impl ModelOracle {
     /// Applies the command to `real_tree`. If it is a multi, returns the part that has failed with `BAD_ARGUMENTS`.
     fn find_over_limit_part(&mut self, ctx: &ApplyContext, command: &Command<'_>) -> Option<usize> {
         use quorate_realms::{Effects, Progress, Realm};
-        let (mut effects, mut failed_part) = (Effects::new(true), Vec::new());
+        let mut effects = Effects::new(true);
+        let mut failed_part = Vec::new();
         match command.envelope.rejected_replies {
             0 => {
                 while self.real_tree.apply(&ApplyContext { level: self.level, ..*ctx }, command, &mut effects)
@@ -261,7 +267,8 @@ impl ModelOracle {
     fn check_expiry(&mut self, name: &str, since: Nanos, ttl: Nanos, now: Nanos) -> Result<()> {
         self.expired_count += 1;
         let elapsed = now.since(since.max(self.epoch_start));
-        let (ttl_ms, elapsed_ms) = (ttl.as_millis(), elapsed.as_millis());
+        let ttl_ms = ttl.as_millis();
+        let elapsed_ms = elapsed.as_millis();
         ensure!(
             elapsed >= ttl,
             "24: {name} with a TTL of {ttl_ms} ms expired {elapsed_ms} ms after its renewal or the start of the epoch"
@@ -270,7 +277,8 @@ impl ModelOracle {
     }
 
     fn on_write(&mut self, now: Nanos, command: &Command<'_>) -> Result<()> {
-        let (session, request) = (command.envelope.session, command.envelope.request);
+        let session = command.envelope.session;
+        let request = command.envelope.request;
         if session != 0 && request != 0 {
             let entry = self.sessions.get_mut(&session);
             if !entry.is_some_and(|entry| entry.accept(request)) {
@@ -322,7 +330,8 @@ impl ModelOracle {
         if holder.as_ref().is_some_and(|holder| holder.key == key || revision < self.model.compacted) {
             return Ok(());
         }
-        let (key, holder) = (key.escape_ascii(), abbreviate(&holder));
+        let key = key.escape_ascii();
+        let holder = abbreviate(&holder);
         bail!("29: {key} was granted the lock at revision {revision}, but it belongs to {holder}")
     }
 
@@ -335,7 +344,8 @@ impl ModelOracle {
         }
         let logged_writes: Vec<_> = outcomes.iter().map(|outcome| (&outcome.write, &outcome.results)).collect();
         let invariant = if logged_writes.is_empty() { 5 } else { 12 };
-        let (actual, expected) = (abbreviate(actual), abbreviate(&logged_writes));
+        let actual = abbreviate(actual);
+        let expected = abbreviate(&logged_writes);
         bail!("{invariant}: a write returned {actual} at revision {revision}, but the model has {expected}")
     }
 
@@ -408,7 +418,8 @@ impl ModelOracle {
                     *is_complete = false;
                 }
                 if actual != expected {
-                    let (actual, expected) = (abbreviate(&actual), abbreviate(&expected));
+                    let actual = abbreviate(&actual);
+                    let expected = abbreviate(&expected);
                     return mismatch_error(format!("a range returned {actual} instead of {expected}"));
                 }
                 Ok((revision, (!next_key.is_empty()).then(|| next_key.to_vec())))

@@ -70,7 +70,8 @@ pub struct ZkClient {
 
 impl ZkClient {
     pub(super) fn new(mut conn: ClientConn) -> ZkClient {
-        let (mut ids, has_credentials) = (AuthIdSet::default(), conn.rng.chance(0.5));
+        let mut ids = AuthIdSet::default();
+        let has_credentials = conn.rng.chance(0.5);
         ids.add(Scheme::Ip, address(caller_id(conn.client_id)).ip().to_string().as_bytes());
         if has_credentials {
             ids.add(Scheme::Digest, DIGEST_ID);
@@ -323,7 +324,8 @@ impl ZkClient {
 
     /// Invariant 26: each received event is the next expected event of one of the client's watches.
     fn on_event(&mut self, zxid: u64, event_type: u8, path: &[u8], tree: &Model) -> Result<()> {
-        let (ids, mut is_expected) = (&self.ids, false);
+        let ids = &self.ids;
+        let mut is_expected = false;
         self.watches.retain(|(watch_kind, is_persistent, watch_path), cursor| {
             let events = tree.events(*watch_kind, watch_path).get(cursor.next_event..).unwrap_or_default();
             // An event that the client may not read is not delivered, but still consumes a one-time watch.
@@ -346,7 +348,8 @@ impl ZkClient {
 
     /// Invariant 26: a response never shows a change before the watch event for that change has arrived.
     fn check_events_delivered(&mut self, zxid: u64, tree: &Model) -> Result<()> {
-        let (ids, mut error) = (&self.ids, None);
+        let ids = &self.ids;
+        let mut error = None;
         self.watches.retain(|(watch_kind, is_persistent, path), cursor| {
             let events = tree.events(*watch_kind, path).get(cursor.next_event..).unwrap_or_default();
             let due_events = events.iter().take_while(|event| event.zxid <= zxid);

@@ -115,8 +115,10 @@ impl ZkGenerator<'_> {
 
     /// Generates the operations of a `multi` request that creates many znodes, usually ephemeral ones.
     fn bulk_create(&mut self) -> Vec<(i32, Vec<u8>)> {
-        let (parent, flags) = (self.random_parent(), i32::from(self.rng.chance(0.8)));
-        let (znode_count, first_number) = (self.rng.between(1, self.bulk_count_max), self.rng.below(10_000));
+        let parent = self.random_parent();
+        let flags = i32::from(self.rng.chance(0.8));
+        let znode_count = self.rng.between(1, self.bulk_count_max);
+        let first_number = self.rng.below(10_000);
         let path =
             |offset| [&parent[..], format!("/e{}-{:05}", self.client_id, first_number + offset).as_bytes()].concat();
         (0..znode_count).map(|offset| (op::CREATE, create_record(&path(offset), b"", acl::OPEN, flags))).collect()
@@ -131,7 +133,8 @@ impl ZkGenerator<'_> {
             paths.reverse();
             return paths.map(|path| (op::DELETE, path_and_int_record(&path, -1))).into();
         }
-        let (count_limit, byte_limit) = (self.rng.below(60), self.rng.below(6_000));
+        let count_limit = self.rng.below(60);
+        let byte_limit = self.rng.below(6_000);
         let limits = format!("count=-1,bytes=-1=;byteHardLimit={byte_limit};countHardLimit={count_limit}");
         let data = ["", &limits, "count=0,bytes=0"];
         let create_op =
@@ -170,7 +173,8 @@ impl ZkGenerator<'_> {
     }
 
     fn keeper_request(&mut self) -> ZkAction {
-        let (parent, watch) = (self.random_parent(), self.rng.chance(0.4));
+        let parent = self.random_parent();
+        let watch = self.rng.chance(0.4);
         // The filter, and whether the response has stats and data.
         let options = [3, 2, 2].map(|count| self.rng.below(count) as u8);
         let list = |code, options: &[u8]| ZkAction::Read(code, [&read_record(&parent, watch), options].concat(), watch);

@@ -139,7 +139,9 @@ impl Args {
         let scenario = self.scenario();
         let started_at = Instant::now();
         let seeds = self.first..self.first + self.seeds;
-        let (mut completed_count, mut failure_count, mut stats) = (0, 0, Stats::default());
+        let mut completed_count = 0;
+        let mut failure_count = 0;
+        let mut stats = Stats::default();
         for (seed, result) in threads::Sweep::new(scenario, seeds, self.threads) {
             completed_count += 1;
             if let Ok(run) = &result {

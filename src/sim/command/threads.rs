@@ -50,7 +50,8 @@ impl Iterator for Sweep {
 
     fn next(&mut self) -> Option<SeedResult> {
         for seed in self.seeds.by_ref().take(self.thread_count - self.running_count) {
-            let (scenario, sender) = (self.scenario, self.sender.clone());
+            let scenario = self.scenario;
+            let sender = self.sender.clone();
             thread::spawn(move || {
                 SEED.set(seed);
                 let _ = sender.send((seed, Ok(run::run(scenario, seed, false))));

@@ -17,8 +17,8 @@ impl VirtualNet {
     pub(super) fn send_datagrams(&mut self, from: NodeId, listener: Listener, datagrams: &Datagrams) {
         for (to, bytes) in datagrams.iter() {
             let Some(to) = node_at(to.remote) else { continue };
-            let (is_lost, is_duplicated) =
-                (self.rng.chance(self.options.loss_chance), self.rng.chance(self.options.loss_chance));
+            let is_lost = self.rng.chance(self.options.loss_chance);
+            let is_duplicated = self.rng.chance(self.options.loss_chance);
             for _ in usize::from(is_lost)..1 + usize::from(is_duplicated) {
                 self.last_id += 1;
                 let due_at = self.now.plus(self.random_delay());

@@ -27,15 +27,18 @@ pub fn decode_root(image: &[u8]) -> Option<Root> {
 
 impl Oracles {
     pub fn check_checkpoints(&mut self, core: &CoreStages, disk: &VirtualDisk) -> Result<()> {
-        let (replica, volume) = (core.order.replica(), core.order.volume());
-        let (node_id, counters) = (replica.node_id(), &volume.checkpoints);
+        let replica = core.order.replica();
+        let volume = core.order.volume();
+        let node_id = replica.node_id();
+        let counters = &volume.checkpoints;
         if counters.prefetch_misses.read() > 0 {
             bail!("41: node {node_id} applies a command whose leaves it has not requested");
         }
         if counters.failed_deltas.read() > 0 {
             bail!("42: node {node_id} received a delta that does not reproduce the sender's state");
         }
-        let (registers, view) = (core.apply.machine().registers().table(), self.read_views.entry(node_id).or_default());
+        let registers = core.apply.machine().registers().table();
+        let view = self.read_views.entry(node_id).or_default();
         if view.is_none() && registers.evicted_count() > 0 {
             *view = Some((registers.view(), 0));
         }
@@ -74,7 +77,8 @@ impl Oracles {
                 extents.get(&locate(slot, root.extent_bytes)).is_none_or(|bytes| hash64(bytes) != checksum)
             };
             if let Some(extent) = root.extents.iter().find(|extent| is_lost(extent.slot, extent.checksum)) {
-                let (index, slot) = (root.index, extent.slot);
+                let index = root.index;
+                let slot = extent.slot;
                 bail!("40: node {node_id} counts its checkpoint at {index}, but slot {slot} lacks its extent");
             }
         }

@@ -28,7 +28,8 @@ impl Oracles {
     pub(super) fn check_promise(&mut self, replica: &Replica, own_disk: &VirtualDisk) -> Result<()> {
         let node_id = replica.node_id();
         let view = self.views.entry(node_id).or_default();
-        let (promised, durable_promise) = (replica.promised(), own_disk.durability.promised);
+        let promised = replica.promised();
+        let durable_promise = own_disk.durability.promised;
         ensure!(
             promised >= durable_promise,
             "6: node {node_id} has promised {promised}, but had saved {durable_promise}"
@@ -64,7 +65,9 @@ impl Oracles {
     /// a configuration lists its incarnation. Invariant 4: a node never votes for a candidate whose log is behind its
     /// own durable log. A leader therefore holds every batch that a majority holds.
     pub(super) fn check_votes(&mut self, replica: &Replica, own_disk: &VirtualDisk) -> Result<()> {
-        let (node_id, log, promised) = (replica.node_id(), replica.log(), replica.promised());
+        let node_id = replica.node_id();
+        let log = replica.log();
+        let promised = replica.promised();
         if let Some((epoch, first, second)) = own_disk.durability.double_vote {
             bail!("6: node {node_id} voted for {first} and for {second} in epoch {epoch}");
         }
@@ -91,7 +94,8 @@ impl Oracles {
             return Ok(());
         }
         let Some((epoch, candidate)) = vote else { return Ok(()) };
-        let (known_members, unbound_nodes) = (&self.elections.known_members, &self.elections.unbound_nodes);
+        let known_members = &self.elections.known_members;
+        let unbound_nodes = &self.elections.unbound_nodes;
         // A learner whose incarnation is not recorded yet may vote. Its vote does not count until the log lists that
         // incarnation as a voter (seed 2352).
         let is_unbound_learner = |member: &Member| {
@@ -107,7 +111,8 @@ impl Oracles {
         }
         let candidacy = self.elections.candidacies.get(&(epoch, candidate.id));
         if let Some(&last_entry) = candidacy.filter(|last_entry| **last_entry < view.highest_durable) {
-            let (candidate, own_entry) = (candidate.id, view.highest_durable);
+            let candidate = candidate.id;
+            let own_entry = view.highest_durable;
             bail!("4: node {node_id} votes for {candidate} in epoch {epoch}: {last_entry:?} against {own_entry:?}");
         }
         Ok(())
@@ -116,7 +121,8 @@ impl Oracles {
     /// Invariant 1: each epoch has at most one leader, and a majority of the voters have durably promised that epoch.
     pub(super) fn check_leadership(&mut self, replica: &Replica, machines: &Machines) -> Result<()> {
         // Include a leader that was elected and deposed in one turn, because its first batch may be committed later.
-        let (node_id, epoch) = (replica.node_id(), replica.stats.last_led_epoch);
+        let node_id = replica.node_id();
+        let epoch = replica.stats.last_led_epoch;
         if epoch == Epoch(0) {
             return Ok(());
         }
@@ -143,7 +149,9 @@ impl Oracles {
     /// follower's disk, and only after the follower has promised the leader's epoch. Acknowledgements from earlier epochs do not
     /// count.
     pub(super) fn check_match_indexes(&mut self, replica: &Replica, machines: &Machines) -> Result<()> {
-        let (node_id, epoch, log) = (replica.node_id(), replica.promised(), replica.log());
+        let node_id = replica.node_id();
+        let epoch = replica.promised();
+        let log = replica.log();
         for (member_id, match_index) in replica.match_indexes() {
             let view = self.views.get_mut(&node_id).expect("checked before");
             let last_seen = view.match_indexes.entry(member_id).or_default();
@@ -172,7 +180,8 @@ impl Oracles {
     /// the batch or the voters agreed to replace it. A damaged batch is never treated as absent, even if it was not
     /// committed.
     pub(super) fn check_last_entry(&mut self, replica: &Replica) -> Result<()> {
-        let (node_id, log) = (replica.node_id(), replica.log());
+        let node_id = replica.node_id();
+        let log = replica.log();
         let view = self.views.get_mut(&node_id).expect("checked before");
         let stats = &replica.stats;
         let log_reset_count = stats.truncations + stats.installs + stats.lost_slots_replaced;
@@ -180,7 +189,8 @@ impl Oracles {
             view.log_reset_count = log_reset_count;
             view.highest_durable = LastEntry::default();
         }
-        let (claimed_entry, highest_durable) = (replica.last_entry(), view.highest_durable);
+        let claimed_entry = replica.last_entry();
+        let highest_durable = view.highest_durable;
         if claimed_entry < highest_durable && !replica.is_resetting_log() {
             bail!("19: node {node_id} reports {claimed_entry:?}, but its disk has held {highest_durable:?}");
         }

@@ -310,7 +310,8 @@ impl Client {
 
     /// Checks that the watches on this path have reported all changes that the response shows.
     fn on_data(&mut self, path: String, watch: bool, stat: &Stat) -> Result<()> {
-        let (mzxid, version) = (stat.mzxid, stat.version);
+        let mzxid = stat.mzxid;
+        let version = stat.version;
         self.check_mzxid(&path, mzxid, false)?;
         if let Some(watch_zxid) = self.watches.get(&path).filter(|&&watch_zxid| mzxid > watch_zxid) {
             bail!("26: {path} shows zxid {mzxid} before its event; the watch was set at {watch_zxid}");

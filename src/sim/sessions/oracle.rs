@@ -72,7 +72,8 @@ pub struct SessionOracle {
 impl SessionOracle {
     pub fn new(timeout: Nanos, swarm: &SwarmConfig) -> SessionOracle {
         let has_fault = |kind| swarm.enabled_faults.contains(&kind);
-        let (has_drift, has_loss) = (has_fault(Fault::ClockDrift), swarm.net_options.loss_chance > 0.0);
+        let has_drift = has_fault(Fault::ClockDrift);
+        let has_loss = swarm.net_options.loss_chance > 0.0;
         let min_timeout = if has_drift { timeout.0 / 10 * 9 } else { timeout.0 };
         SessionOracle {
             timeout,
@@ -142,7 +143,8 @@ impl SessionOracle {
         net: &VirtualNet,
     ) -> Result<()> {
         let Some(process) = &machine.process else { return Ok(()) };
-        let (replica, apply) = (process.replica(), &process.core.apply);
+        let replica = process.replica();
+        let apply = &process.core.apply;
         if replica.is_leader() {
             self.leaderships.entry(replica.promised()).or_insert((machine.id, now));
             if process.core.order.is_log_full() {
@@ -152,7 +154,8 @@ impl SessionOracle {
         let tree = apply.machine().tree();
         if tree.zxid() > self.zxid {
             tree.check_invariants().map_err(|error| anyhow!("23: node {}: {error}", machine.id))?;
-            let (first_index, last_index) = (self.index.next(), apply.applied().next());
+            let first_index = self.index.next();
+            let last_index = apply.applied().next();
             self.zxid = tree.zxid();
             self.index = apply.applied();
             let ended_sessions: Vec<u64> = self.sessions.keys().copied().filter(|&id| !tree.has_session(id)).collect();
@@ -195,7 +198,8 @@ impl SessionOracle {
         let leaderships: Option<Vec<(NodeId, Nanos)>> =
             epochs.iter().map(|epoch| self.leaderships.get(epoch).copied()).collect();
         let early_error = |event: &str, since: Nanos| {
-            let (elapsed, timeout_ms) = (now.since(since).as_millis(), self.timeout.as_millis());
+            let elapsed = now.since(since).as_millis();
+            let timeout_ms = self.timeout.as_millis();
             Err(anyhow!("24: session {id:x} with a timeout of {timeout_ms} ms expired {elapsed} ms after {event}"))
         };
         if let Some((leader, since)) = leaderships.into_iter().flatten().min_by_key(|leadership| leadership.1)
@@ -272,7 +276,8 @@ impl SessionOracle {
         let detection_delay = Nanos(self.election_timeout.0 * 3).plus(RESUME_GRACE);
         let running_time = now.since(since.max(machine.paused_until));
         if machine.slowdown_factor == 1 && now.since(since) > detection_delay && running_time > RESUME_GRACE {
-            let (node, elapsed_ms) = (machine.id, now.since(since).as_millis());
+            let node = machine.id;
+            let elapsed_ms = now.since(since).as_millis();
             bail!("25: node {node} has been partitioned for {elapsed_ms} ms, but still responds to clients");
         }
         Ok(())

@@ -32,8 +32,9 @@ impl Script<'_> {
         loop {
             let node = self.leader()?;
             let process = self.world.machines[node].process.as_mut().expect("the leader is running");
-            let (origin, sequence, mut commands) =
-                (process.in_flight[0].origin, process.in_flight[0].next_sequence, Vec::new());
+            let origin = process.in_flight[0].origin;
+            let sequence = process.in_flight[0].next_sequence;
+            let mut commands = Vec::new();
             process.in_flight[0].next_sequence += 1;
             Envelope { realm: realm as u8, kind, origin, sequence, session, ..Envelope::default() }
                 .write(payload, &mut commands);
@@ -120,8 +121,8 @@ impl Script<'_> {
 
     /// Reads a key with blocking calls, as a long range does. Returns the status and the body of the reply.
     pub fn read(&mut self, node: NodeId, key: u16, revision: u64) -> Result<(Status, Vec<u8>)> {
-        let (query, mut reply) =
-            (Query::Range(Range { key: key_bytes(key), revision, ..Range::default() }).encode(), Vec::new());
+        let query = Query::Range(Range { key: key_bytes(key), revision, ..Range::default() }).encode();
+        let mut reply = Vec::new();
         for _ in 0..1_000 {
             let Some(process) = &self.world.machines[node].process else {
                 bail!("44: a read of key {key} stopped node {node}")

@@ -24,7 +24,8 @@ pub fn damage_checkpoint(disk: &mut VirtualDisk, root_file: File, mut is_hit: im
     else {
         return;
     };
-    let (mut scan, mut offsets) = (IndexScan::new(&root.manifest).expect("the root is intact"), Vec::new());
+    let mut scan = IndexScan::new(&root.manifest).expect("the root is intact");
+    let mut offsets = Vec::new();
     while scan.step(|leaf, _| offsets.extend(is_hit(leaf).then(|| leaf.offset()))) == Ok(false) {
         while let Some(read) = scan.next_read() {
             let read_intact = |file, offset, buf: &mut [u8]| disk.extent_store.read_intact(file, offset, buf);
@@ -89,8 +90,9 @@ impl Script<'_> {
 
     /// Damages random leaves, but spares each record on one member. The small tables have a copy in the index, and are not spared.
     fn damage_randomly(&mut self, stops: bool) {
-        let (members, has_leaf_per_key, mut rng) =
-            (self.world.machines.members(), self.has_leaf_per_key(), self.rng.fork());
+        let members = self.world.machines.members();
+        let has_leaf_per_key = self.has_leaf_per_key();
+        let mut rng = self.rng.fork();
         let voter_count = self.world.swarm.voter_count;
         let key_chance = if has_leaf_per_key { 8.0 / f64::from(self.key_count) } else { 0.5 };
         self.damage(stops, |node, leaf| {
@@ -130,7 +132,8 @@ impl Script<'_> {
         self.recycle_logs()?;
         self.damage_randomly(stops);
         self.world.stats.damage_rounds += 1;
-        let (halts, received_bytes) = (self.world.stats.halts, self.received_bytes());
+        let halts = self.world.stats.halts;
+        let received_bytes = self.received_bytes();
         self.check_keys(None)?;
         ensure!(self.world.stats.halts == halts, "44: damage has restarted a node");
         ensure!(stops || self.received_bytes() == received_bytes, "44: damage has made a node fetch a checkpoint");
@@ -147,7 +150,8 @@ impl Script<'_> {
         self.world.stats.damaged_transfers += 1;
         self.start(node);
         self.await_applied()?;
-        let (received_bytes, state_bytes) = (self.received_bytes(), self.process(node).core.apply.machine().size().1);
+        let received_bytes = self.received_bytes();
+        let state_bytes = self.process(node).core.apply.machine().size().1;
         ensure!(
             received_bytes < state_bytes / 4 * 5 + 4096,
             "44: a state of {state_bytes} bytes took {received_bytes} to transfer"

@@ -81,7 +81,8 @@ impl Script<'_> {
         self.write(txn(vec![compare; 100], Vec::new()))?;
         self.write(Op::Revoke { lease: 1 })?;
         for _ in 0..20 {
-            let (count, width) = (*self.rng.pick(&[1, 1, 40]), *self.rng.pick(&[1, 3, 100]));
+            let count = *self.rng.pick(&[1, 1, 40]);
+            let width = *self.rng.pick(&[1, 3, 100]);
             let deletions = (0..count).map(|_| {
                 let first = self.rng.below(GROUP_COUNT.into());
                 let [key, end] = [first, first + width].map(|group| format!("/d/{group:03}").into());

@@ -34,8 +34,8 @@ fn damage_all(world: &mut World, index: Index, mut is_lost: impl FnMut(NodeId, &
 /// Submits a write of the `kv` realm to node 1, as the first command of an edge that does not exist.
 fn submit(world: &mut World, edge_id: u8, op: Op) {
     let process = world.machines[NodeId(1)].process.as_mut().unwrap();
-    let (origin, mut commands) =
-        (quorate_base::Origin::new(NodeId(1), edge_id, process.core.order.replica().boot()), Vec::new());
+    let origin = quorate_base::Origin::new(NodeId(1), edge_id, process.core.order.replica().boot());
+    let mut commands = Vec::new();
     Envelope { realm: RealmId::Kv as u8, kind: ops::WRITE, origin, sequence: 1, ..Envelope::default() }
         .write(&op.encode(), &mut commands);
     process.edges[0].to_order.send_or_queue(EdgeIn::Proposals(Proposals {
@@ -66,7 +66,8 @@ fn members_drop_a_lost_leaf_at_the_same_position() {
         if seed > 24 && !outcomes.contains(&0) {
             break;
         }
-        let (mut world, mut rng) = (serving_world(seed), Rng::new(seed));
+        let mut world = serving_world(seed);
+        let mut rng = Rng::new(seed);
         if world.swarm.feature_level < FEATURE_LEVEL || world.swarm.has_upgrades {
             continue;
         }

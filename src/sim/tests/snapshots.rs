@@ -13,7 +13,8 @@ const NODE_1: NodeId = NodeId(1);
 fn world_with_two_snapshots(voter_count: u8) -> (World, Index, Index) {
     let snapshot_indexes = |world: &World| {
         let process = world.machines[NODE_1].process.as_ref()?;
-        let (base, newest_index) = (durable_base(process), process.replica().snapshots().last()?.index);
+        let base = durable_base(process);
+        let newest_index = process.replica().snapshots().last()?.index;
         (base.0 > 0 && newest_index > base).then_some((base, newest_index))
     };
     let try_seed = |seed| {
@@ -32,7 +33,8 @@ fn world_with_two_snapshots(voter_count: u8) -> (World, Index, Index) {
 
 /// Restarts node 1 and waits until it applies new batches and clients are served.
 fn restart_and_await_progress(world: &mut World) {
-    let (commit_before, target_acks) = (world.oracles.commit_index(), world.clients.acked_count + 50);
+    let commit_before = world.oracles.commit_index();
+    let target_acks = world.clients.acked_count + 50;
     world.start_after(NODE_1, Nanos::from_millis(1));
     run_until(world, "the node makes progress", |world| {
         let process = world.machines[NODE_1].process.as_ref();
@@ -133,7 +135,8 @@ fn a_failed_read_does_not_decide_between_two_files_of_a_snapshot() {
     let (mut world, base, _) = world_with_two_snapshots(1);
     let disk = &mut world.machines[NODE_1].disk;
     let log = journal::examine(disk, &world.swarm.params, expected_owner(NODE_1)).expect("the log is intact").log;
-    let (intact_file, damaged_file) = (File::Snapshot(base), File::AltSnapshot(base));
+    let intact_file = File::Snapshot(base);
+    let damaged_file = File::AltSnapshot(base);
     let copy = disk.contents()[&intact_file].clone();
     disk.contents_mut().insert(damaged_file, copy);
     disk.damage_root(damaged_file, 100, 3);

@@ -19,7 +19,8 @@ pub extern "C" fn quorate_command(letter: u8, a: u32, b: u32) -> *const c_char {
         PLAYGROUND.set(Some(Playground::new(a.into(), b as u8)));
     }
     PLAYGROUND.with_borrow_mut(|playground| {
-        let (playground, node) = (playground.as_mut().expect("the first command is `n`"), NodeId(a as u8));
+        let playground = playground.as_mut().expect("the first command is `n`");
+        let node = NodeId(a as u8);
         match letter {
             b't' => playground.advance_to(a.into()),
             b'w' => playground.write(node, b),

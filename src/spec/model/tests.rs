@@ -26,7 +26,8 @@ fn model(bounds: &'static str, mistake: Option<Rule>) -> State {
         changes: number("changes"),
         checkpoints: number("checkpoints"),
     };
-    let (mut voters, voter_count) = ([0; 8], usize::from(number("voters").max(3)));
+    let mut voters = [0; 8];
+    let voter_count = usize::from(number("voters").max(3));
     voters[..voter_count].fill(1);
     voters[..number("unknown_incarnations").into()].fill(ANY_INCARNATION);
     let cluster = Cluster { mistake, ..Cluster::new(voter_count + usize::from(number("learners")), voters) };
@@ -36,10 +37,12 @@ fn model(bounds: &'static str, mistake: Option<Rule>) -> State {
 
 /// Returns a violated property, and the steps that lead to it.
 fn find_violation(bounds: &'static str, mistake: Option<Rule>) -> Option<(&'static str, String)> {
-    let (started_at, threads) = (Instant::now(), std::thread::available_parallelism().unwrap().get());
+    let started_at = Instant::now();
+    let threads = std::thread::available_parallelism().unwrap().get();
     let checker = model(bounds, mistake).checker().threads(threads).finish_when(HasDiscoveries::AnyFailures);
     let checker = checker.spawn_bfs().join();
-    let (states, seconds) = (checker.unique_state_count(), started_at.elapsed().as_secs_f64());
+    let states = checker.unique_state_count();
+    let seconds = started_at.elapsed().as_secs_f64();
     let Some((property, path)) = checker.discoveries().into_iter().min_by_key(|(name, _)| *name) else {
         println!("safe: {states:>9} states, {seconds:5.1} s: {bounds}");
         return None;

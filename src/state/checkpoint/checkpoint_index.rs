@@ -128,7 +128,8 @@ impl ExtentUsage {
 
     #[inline]
     fn update(&mut self, location: Location, update: impl Fn(&mut u64, u64)) -> Option<usize> {
-        let (extent_numbers, extent_size) = (location.extents(self.extent_bytes), self.extent_bytes);
+        let extent_numbers = location.extents(self.extent_bytes);
+        let extent_size = self.extent_bytes;
         let slot = extent_numbers.start as usize & (self.position_hints.len() - 1);
         let hint = &mut self.position_hints[slot];
         if self.extents.get(*hint as usize).is_none_or(|extent| extent.0 != extent_numbers.start) {
@@ -186,7 +187,8 @@ impl CheckpointIndex {
                 false => self.index = pending_load.1.finish(),
             }
         }
-        let (chunk, mut key) = (self.undo.pop().unwrap_or_default(), Vec::new());
+        let chunk = self.undo.pop().unwrap_or_default();
+        let mut key = Vec::new();
         let mut rest = &chunk[..];
         while let Some(value) = decode_record(&mut rest, &mut key) {
             _ = if value.is_empty() {
@@ -209,7 +211,8 @@ impl CheckpointIndex {
         let surviving_bytes = |bytes: u64| bytes - bytes * changed_bytes / used_bytes.max(1);
         let mut excess_bytes = (self.size_bytes() + changed_bytes)
             .saturating_sub(disk_limit.clamp(used_bytes / 5 * 6, used_bytes / 5 * 9 + 4));
-        let (mut victims, mut victim_live_bytes) = (Vec::new(), 0);
+        let mut victims = Vec::new();
+        let mut victim_live_bytes = 0;
         if excess_bytes >= extent_size {
             // Skip extents that hold index chunks. The index is only rewritten as a whole, so cleaning would not free them.
             let index_extents: BTreeSet<u64> =

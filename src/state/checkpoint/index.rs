@@ -108,7 +108,9 @@ impl RecordEncoder {
 /// Decodes the next record and returns its value. `key` must hold the previous key and is updated in place.
 #[inline(always)]
 pub fn decode_record<'a>(input: &mut &'a [u8], key: &mut Vec<u8>) -> Option<&'a [u8]> {
-    let (shared_len, suffix_len, value_len) = (varint::decode(input)?, varint::decode(input)?, varint::decode(input)?);
+    let shared_len = varint::decode(input)?;
+    let suffix_len = varint::decode(input)?;
+    let value_len = varint::decode(input)?;
     key.truncate(usize::try_from(shared_len).ok().filter(|shared_len| *shared_len <= key.len())?);
     key.extend_from_slice(varint::take_bytes(input, suffix_len)?);
     varint::take_bytes(input, value_len)

@@ -62,7 +62,9 @@ impl HistoryBlock {
     }
 
     pub fn decode(input: &mut &[u8]) -> Option<HistoryBlock> {
-        let (id, first_entry, entries) = (varint::take_array(input)?, varint::decode(input)?, varint::decode(input)?);
+        let id = varint::take_array(input)?;
+        let first_entry = varint::decode(input)?;
+        let entries = varint::decode(input)?;
         let modified_index = varint::decode(input)?;
         Some(HistoryBlock { id, first_entry, entries, modified_index, location: Location::decode(input)? })
     }
@@ -90,8 +92,10 @@ impl Manifest {
         let input = &mut bytes;
         let next_extent = varint::decode(input)?;
         let parts = decode_list(input, |input| {
-            let (id, has_summaries) = (varint::take_array(input)?, varint::decode(input)? == 1);
-            let (count, bytes) = (varint::decode(input)?, varint::decode(input)?);
+            let id = varint::take_array(input)?;
+            let has_summaries = varint::decode(input)? == 1;
+            let count = varint::decode(input)?;
+            let bytes = varint::decode(input)?;
             Some(Part { id, has_summaries, count, bytes, digest: u128::from_le_bytes(varint::take_array(input)?) })
         })?;
         let blocks = decode_list(input, HistoryBlock::decode)?;

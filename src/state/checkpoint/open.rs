@@ -206,7 +206,8 @@ impl CheckpointOpener {
         if usage.extents.iter().any(|(_, used)| *used == 0) {
             return Err(CorruptionError::Malformed("it lists an extent that it does not use"));
         }
-        let (mut parts, mut table_ids) = (Vec::new(), Vec::new());
+        let mut parts = Vec::new();
+        let mut table_ids = Vec::new();
         for (part, table) in self.manifest.parts.iter().zip(self.tables) {
             let [realm, table_number] = part.id;
             if table_number == HISTORY_TABLE {
@@ -245,7 +246,8 @@ impl ReadTask for CheckpointOpener {
         let required_leaves = &mut self.builders.required_leaves;
         let group =
             std::iter::from_fn(|| self.is_merged.then(|| required_leaves.pop())?).find(|group| !group.is_empty())?;
-        let ((offset, len), extent) = (covering_range(&group), required_leaves.len());
+        let (offset, len) = covering_range(&group);
+        let extent = required_leaves.len();
         self.leaves_in_flight.insert(extent, group);
         Some(ReadRequest { offset, len, copy_offset: None, tag: ReadTag::Leaves(extent as u64, 0) })
     }

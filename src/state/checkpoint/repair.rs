@@ -42,7 +42,9 @@ impl IndexedLeaf {
 
     /// Returns the stored form of this leaf, if the `summaries` in its index entry are a full copy of its records.
     pub fn rebuild(&self, mut summaries: &[u8]) -> Option<Vec<u8>> {
-        let (mut key, mut records, mut bytes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut key = Vec::new();
+        let mut records = Vec::new();
+        let mut bytes = Vec::new();
         while let Some(value) = decode_record(&mut summaries, &mut key) {
             records.push((key.clone(), value));
         }
@@ -78,7 +80,8 @@ impl CheckpointIndex {
 
     /// Runs one step of the search for leaves in damaged extents, and appends the leaves that it finds to `suspects`.
     pub fn search(&mut self, suspects: &mut Vec<IndexedLeaf>) {
-        let (search, extent_size) = (&mut self.search, self.usage.extent_bytes);
+        let search = &mut self.search;
+        let extent_size = self.usage.extent_bytes;
         if search.extents.is_empty() {
             search.extents = std::mem::take(&mut search.next_extents);
             search.last_key.clear();
@@ -127,7 +130,8 @@ impl RepairRequest {
 
     /// Finds the requested records in the current state.
     pub fn find_in_state(&self, parts: &mut impl StateParts) -> RepairSource {
-        let ((id, from), mut source) = (split_key(&self.key), RepairSource::default());
+        let (id, from) = split_key(&self.key);
+        let mut source = RepairSource::default();
         if parts.tables().iter().any(|table| table.0 == id) {
             source.leaves = parts.table(id).find_leaves(from, self.records);
         } else if let Some((_, history)) = parts.histories().into_iter().find(|history| history.0 == id)
@@ -159,7 +163,9 @@ impl RepairRequest {
     /// Finds the requested records in the newest checkpoint. That helps if the peer is blocked on a command that has already
     /// changed them on this node.
     pub fn find_in_checkpoint(&self, checkpoint: &CheckpointIndex) -> RepairSource {
-        let (id, mut record_count, mut source) = (split_key(&self.key).0, 0, RepairSource::default());
+        let id = split_key(&self.key).0;
+        let mut record_count = 0;
+        let mut source = RepairSource::default();
         if self.is_for_history() {
             checkpoint.manifest.blocks.iter().for_each(|block| self.find_in_scan(&block.as_leaf(), &mut source));
             return source;
@@ -232,7 +238,8 @@ impl RepairResponder {
             .filter_map(|leaf| if let SavedLeaf::Resident(image) = leaf { Some(image) } else { None });
         let from = split_key(&request.key).1;
         let records = images.flat_map(|image| image.records()).filter(|(key, _)| key.compare(from).is_ge());
-        let (image, mut bytes) = (self.decoder.pack(&records.take(request.records).collect())?, Vec::new());
+        let image = self.decoder.pack(&records.take(request.records).collect())?;
+        let mut bytes = Vec::new();
         (image.encode(&mut bytes) == request.checksum).then_some(bytes)
     }
 }

@@ -86,12 +86,16 @@ impl SavedTables {
             });
             let table = parts.table(id);
             start.stale_keys.push((id, table.begin_generation(self.generation + 1, Some(saved_generation))));
-            let (count, bytes, digest) = (table.len(), table.size_bytes(), table.digest());
+            let count = table.len();
+            let bytes = table.size_bytes();
+            let digest = table.digest();
             start.parts.push(Part { id, has_summaries: summary_fn.is_some(), count, bytes, digest });
             *summary_fn = summary_fn.or((bytes <= COPIED_TABLE_BYTES_MAX).then_some(WHOLE_RECORD));
         }
         for (id, history) in parts.histories() {
-            let (count, bytes, digest) = (history.len(), history.size_bytes(), history.digest());
+            let count = history.len();
+            let bytes = history.size_bytes();
+            let digest = history.digest();
             start.parts.push(Part { id, has_summaries: false, count, bytes, digest });
             start.blocks.extend(history.freeze().blocks.into_iter().map(|block| (id, block)));
         }

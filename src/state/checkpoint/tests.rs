@@ -30,7 +30,8 @@ fn checkpoint_is_isolated_from_later_changes() {
                 node.extents.iter().for_each(|extent| node.checkpoint.on_damaged_extent(*extent));
                 assert!(node.repair().is_empty());
             }
-            let (models, history_digest) = (node.models.clone(), node.state.history.digest());
+            let models = node.models.clone();
+            let history_digest = node.state.history.digest();
             let failure_rate = *node.rng.pick(&[0.0, 0.0, 0.003, 0.02, 0.1]);
             let evict_rate = *node.rng.pick(&[0.0, 0.3]);
             let is_saved = node.save_with(|node| {
@@ -68,14 +69,16 @@ fn checkpoint_is_isolated_from_later_changes() {
 #[test]
 fn eviction_skips_used_and_dirty_leaves_and_preserves_views() {
     let mut node = filled_node(1_000, 1_000);
-    let (view, old_model) = (node.state.tables[0].view(), node.models[0].clone());
+    let view = node.state.tables[0].view();
+    let old_model = node.models[0].clone();
     node.put(0, key(5), vec![2; 1_000]);
     node.evict(1);
     node.state.tables[0].prefetcher(&mut Vec::new()).add_key(&key(7));
     node.evict(1);
     let table = &node.state.tables[0];
     assert!(table.evicted_count() == 998 && !table.is_evicted(&key(5)) && !table.is_evicted(&key(7)));
-    let (later_view, mut frozen) = (table.view(), table.freeze());
+    let later_view = table.view();
+    let mut frozen = table.freeze();
     let new_model = node.models[0].clone();
     (0..1_000).for_each(|n| node.put(0, key(n), vec![3; 1_000]));
     node.save();
@@ -96,7 +99,8 @@ fn cleaner_moves_evicted_leaves_without_blocking() {
 
 #[test]
 fn corrupt_leaf_is_repaired_from_peer_with_different_layout_and_newer_data() {
-    let (mut node, mut peer) = (filled_node(2_000, 100), Node::new(2));
+    let mut node = filled_node(2_000, 100);
+    let mut peer = Node::new(2);
     (0..2_000).for_each(|n| peer.put(0, key(n * 7 % 2_000), vec![1; 100]));
     peer.save();
     [&mut node, &mut peer].into_iter().for_each(|node| node.evict(2));
@@ -105,7 +109,8 @@ fn corrupt_leaf_is_repaired_from_peer_with_different_layout_and_newer_data() {
         node.checkpoint.on_damaged_extent(number);
     }
     node.attach();
-    let (suspects, mut loader) = (node.repair(), LeafLoader::default());
+    let suspects = node.repair();
+    let mut loader = LeafLoader::default();
     assert!(suspects.len() >= 3);
     peer.put(0, suspects[0].first_key().to_vec(), vec![2; 100]);
     let responses: Vec<_> = suspects.iter().map(|suspect| peer.serve_repair(suspect).unwrap()).collect();
@@ -220,7 +225,8 @@ fn writes_during_a_checkpoint_do_not_defeat_the_cleaner() {
 fn prefetched_leaves_and_counts_need_no_blocking_reads() {
     let mut node = filled_node(5_000, 100);
     node.restart();
-    let (table, mut prefetch) = (&node.state.tables[0], Vec::new());
+    let table = &node.state.tables[0];
+    let mut prefetch = Vec::new();
     let evicted_before = table.evicted_count();
     [10, 4_000].into_iter().for_each(|n| table.prefetcher(&mut prefetch).add_key(&key(n)));
     let range = ScanRange { from: &key(1_000), end: Some(&key(1_300)), reverse: false };

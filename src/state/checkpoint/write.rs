@@ -223,7 +223,8 @@ impl CheckpointWriter {
     /// once.
     fn write_leaves(&mut self, checkpoint: &mut CheckpointIndex) {
         let (mut keys, mut values): ([Vec<u8>; PREFETCH_KEYS_MAX], [Vec<u8>; PREFETCH_KEYS_MAX]) = Default::default();
-        let (mut leaf_count, mut bytes) = (0, 0);
+        let mut leaf_count = 0;
+        let mut bytes = 0;
         while leaf_count < LEAVES_PER_STEP && bytes < LEAF_BYTES_PER_STEP && !self.leaves.is_empty() {
             let mut group_len = 0;
             while group_len < PREFETCH_KEYS_MAX

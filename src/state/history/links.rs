@@ -108,7 +108,8 @@ impl Links {
             let prev_link = self.get_mut(prev);
             // The distance fits, because both entries are in memory and 2^32 entries would take a hundred gigabytes.
             prev_link.next = (number - prev) as u32;
-            let (rank, middle) = (prev_link.rank(), prev - prev_link.jump_distance());
+            let rank = prev_link.rank();
+            let middle = prev - prev_link.jump_distance();
             let middle_link = self.get(middle.max(self.first));
             // If the predecessor's jump and the jump after it have equal rank, combine them into one jump of the next rank.
             let long_jump = encode_jump(rank + 1, number - middle + middle_link.jump_distance());

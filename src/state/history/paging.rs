@@ -256,7 +256,9 @@ impl History {
         };
         self.paging.spill_file = Some(Arc::downgrade(&file));
         let bytes = &self.blocks[position].bytes;
-        let (offset, len, checksum) = (file.append(bytes).ok_or(SpillBlocked)?, bytes.len(), hash64(bytes));
+        let offset = file.append(bytes).ok_or(SpillBlocked)?;
+        let len = bytes.len();
+        let checksum = hash64(bytes);
         self.evict_oldest();
         let summary =
             triomphe::Arc::make_mut(&mut self.blocks[position]).summary.as_mut().expect("the block is evicted");
@@ -283,8 +285,8 @@ impl History {
         }
         let prefixes = block.first_and_last().map(|body| body[..body.len().min(8)].to_vec());
         let distances = (0..block.ends.len()).map(|index| block.distance_to_predecessor(index)).collect();
-        let (summary, ends) =
-            (Some(Box::new(Summary { prefixes, distances, spilled: None, is_lost: false })), block.ends.clone());
+        let summary = Some(Box::new(Summary { prefixes, distances, spilled: None, is_lost: false }));
+        let ends = block.ends.clone();
         *block = Block { ends, bytes: Vec::new(), lifecycle_entries: None, summary, ..**block }.into();
         true
     }

@@ -38,7 +38,8 @@ impl Model {
         for _ in 0..300 {
             let from = rng.between(self.first, end - 1);
             let limit = rng.between(self.first, from);
-            let (mut expected, mut length) = (from, 0u32);
+            let mut expected = from;
+            let mut length = 0u32;
             while let Some(previous) = self.get(expected).0.filter(|previous| *previous >= limit) {
                 expected = previous;
                 length += 1;
@@ -72,7 +73,8 @@ fn append_random(history: &mut History, model: &mut Model, chain_heads: &mut [Op
 }
 
 fn copy_via_blocks(history: &History) -> History {
-    let (frozen, mut loaded) = (history.freeze(), History::default());
+    let frozen = history.freeze();
+    let mut loaded = History::default();
     loaded.start_at(history.first());
     frozen.for_each(|block| loaded.load(block.first, &block.ends, &block.bytes).unwrap());
     loaded
@@ -82,7 +84,8 @@ fn copy_via_blocks(history: &History) -> History {
 fn history_behaves_like_list() {
     for seed in 0..12 {
         let mut rng = Rng::new(seed);
-        let (mut history, mut model) = (History::default(), Model::default());
+        let mut history = History::default();
+        let mut model = Model::default();
         let mut chain_heads = vec![None; *rng.pick(&[1, 3, 5_000])];
         for _ in 0..8 {
             let count = rng.below(6_000);
@@ -119,9 +122,13 @@ fn history_behaves_like_list() {
 #[test]
 fn frozen_history_ignores_later_writes() {
     let mut rng = Rng::new(4);
-    let (mut history, mut model, mut chain_heads) = (History::default(), Model::default(), vec![None; 10]);
+    let mut history = History::default();
+    let mut model = Model::default();
+    let mut chain_heads = vec![None; 10];
     append_random(&mut history, &mut model, &mut chain_heads, &mut rng, 30_000);
-    let (first, end, digest) = (history.first(), history.end(), history.digest());
+    let first = history.first();
+    let end = history.end();
+    let digest = history.digest();
     let mut frozen = history.freeze();
     let mut number = first;
     while number < end {

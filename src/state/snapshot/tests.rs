@@ -97,7 +97,8 @@ fn snapshots_round_trip_regardless_of_slicing() {
 
 #[test]
 fn insertion_order_does_not_affect_the_snapshot() {
-    let (mut ascending, mut descending) = (Table::new(), Table::new());
+    let mut ascending = Table::new();
+    let mut descending = Table::new();
     for n in 0..5_000u64 {
         ascending.put(&n.to_be_bytes(), &n.to_le_bytes());
         descending.put(&(4_999 - n).to_be_bytes(), b"an earlier value");

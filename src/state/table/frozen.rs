@@ -31,7 +31,8 @@ pub struct FrozenTable {
 impl FrozenTable {
     pub(super) fn new(table: &Table) -> FrozenTable {
         let Table { count, digest, .. } = *table;
-        let (levels, paging) = (vec![vec![table.root.clone()].into_iter()], table.pool.paging.for_view());
+        let levels = vec![vec![table.root.clone()].into_iter()];
+        let paging = table.pool.paging.for_view();
         FrozenTable { levels, paging, read_ahead: Vec::new(), page: None, record_index: 0, count, digest }
     }
 

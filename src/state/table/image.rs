@@ -45,7 +45,8 @@ impl LeafImage {
 
     /// Appends the canonical form and returns the leaf's checksum.
     pub fn encode(&self, out: &mut Vec<u8>) -> u64 {
-        let (first, last) = (self.first_key(), PageView(&self.0).key(self.count() - 1));
+        let first = self.first_key();
+        let last = PageView(&self.0).key(self.count() - 1);
         let prefix_len = first.common_prefix_len(&last);
         varint::encode(self.count() as u64, out);
         varint::encode(prefix_len as u64, out);
@@ -98,13 +99,17 @@ impl LeafDecoder {
     /// Parses the records and computes their checksum. Returns `None` if the leaf is malformed.
     pub fn parse<'a>(&mut self, mut bytes: &'a [u8]) -> Option<(Records<'a>, u64)> {
         let input = &mut bytes;
-        let (count, prefix_len) = (varint::decode(input)?, varint::decode(input)?);
+        let count = varint::decode(input)?;
+        let prefix_len = varint::decode(input)?;
         let prefix = varint::take_bytes(input, prefix_len)?;
         let mut records = Vec::with_capacity((count as usize).min(PAGE_MAX));
-        let (mut checksum, mut previous) = (0u64, None);
+        let mut checksum = 0u64;
+        let mut previous = None;
         for _ in 0..count {
-            let (tail_len, value_len) = (varint::decode(input)?, varint::decode(input)?);
-            let (tail, value) = (varint::take_bytes(input, tail_len)?, varint::take_bytes(input, value_len)?);
+            let tail_len = varint::decode(input)?;
+            let value_len = varint::decode(input)?;
+            let tail = varint::take_bytes(input, tail_len)?;
+            let value = varint::take_bytes(input, value_len)?;
             let key = Key::new(prefix, tail);
             if key.len() > KEY_MAX || previous.replace(tail).is_some_and(|previous| previous >= tail) {
                 return None;

@@ -179,7 +179,8 @@ impl Separators {
     }
 
     fn remove(&mut self, index: usize) {
-        let (start, end) = (self.start(index), self.ends[index] as usize);
+        let start = self.start(index);
+        let end = self.ends[index] as usize;
         self.bytes.drain(start..end);
         self.ends.remove(index);
         self.ends[index..].iter_mut().for_each(|later_end| *later_end -= (end - start) as u32);
@@ -264,7 +265,8 @@ impl Inner {
     /// Builds a node from (separator, child) pairs in key order. The first separator is ignored.
     pub fn new(nodes: Vec<(Vec<u8>, Node)>) -> Inner {
         let mut separators = Separators::default();
-        let (mut leaves, mut inners) = (Vec::new(), Vec::new());
+        let mut leaves = Vec::new();
+        let mut inners = Vec::new();
         for (index, (separator, node)) in nodes.into_iter().enumerate() {
             if index > 0 {
                 separators.push(&separator);

@@ -120,7 +120,8 @@ impl Table {
 
     /// Returns the leaves that hold the first `max_records` records at or after the key `from`. Reads no evicted leaf.
     pub(crate) fn find_leaves(&self, from: &[u8], max_records: usize) -> Vec<SavedLeaf> {
-        let (id, mut leaves) = (self.pool.paging.id, Vec::new());
+        let id = self.pool.paging.id;
+        let mut leaves = Vec::new();
         self.for_each_leaf(ScanRange { from, end: None, reverse: false }, max_records, |leaf| {
             leaves.push(match leaf {
                 Leaf::Resident(resident) => SavedLeaf::Resident(LeafImage(resident.page.clone())),
@@ -157,7 +158,8 @@ impl Table {
     /// If the leaves that hold the first `max_records` records of `range` are too large to load in one step, returns the number
     /// of records to visit instead. The result depends on which leaves are in memory, so only queries may use it.
     pub fn record_limit(&self, range: ScanRange<'_>, max_records: usize) -> Option<usize> {
-        let (mut bytes, mut count) = (0, 0);
+        let mut bytes = 0;
+        let mut count = 0;
         if self.evicted_count() > 0 {
             self.for_each_leaf(range, max_records, |leaf| {
                 count += if bytes < COLD_BYTES_MAX { leaf.record_count() } else { 0 };

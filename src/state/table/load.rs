@@ -154,7 +154,8 @@ impl InnerNodeBuilder {
     /// checkpoint.
     pub fn finish(mut self, id: PartId, bytes: u64, digest: u128, summaries: Option<Table>) -> Table {
         self.seal();
-        let (root, summaries) = (build_root(self.nodes), summaries.map(Box::new));
+        let root = build_root(self.nodes);
+        let summaries = summaries.map(Box::new);
         let mut table = Table { root, count: self.record_count, bytes, digest, summaries, ..Table::default() };
         table.pool.paging = Paging::new(id, None, self.leaf_count);
         table.collapse_root();

@@ -14,7 +14,8 @@ use crate::loss::{KeyRange, LostRange};
 impl Table {
     /// Returns the keys that lead to this leaf, or `None` if the table no longer needs its copy on disk.
     pub fn lost_range(&self, leaf: &IndexedLeaf) -> Option<LostRange> {
-        let (request, first_key) = (leaf.leaf_request(), leaf.first_key());
+        let request = leaf.leaf_request();
+        let first_key = leaf.first_key();
         let checksum = request.leaf_ref.location.checksum;
         let record_count = self.evicted_record_count(first_key, checksum)?;
         let keys = self.leaf_range(|node| node.find(first_key));
@@ -28,7 +29,8 @@ impl Table {
     }
 
     fn leaf_range(&self, choose_child: impl Fn(&Inner) -> usize) -> KeyRange {
-        let (mut start, mut end) = (&[][..], &[][..]);
+        let mut start = &[][..];
+        let mut end = &[][..];
         let mut next_node = if let Node::Inner(inner) = &self.root { Some(inner) } else { None };
         while let Some(node) = next_node {
             let index = choose_child(node);
@@ -53,7 +55,8 @@ impl Table {
             Vec::from_iter(records.take_while(|key| keys.contains(key))).iter().for_each(|key| _ = self.remove(key));
             self.clear_read_cache();
         }
-        let (mut bytes, mut digest) = (0, 0u128);
+        let mut bytes = 0;
+        let mut digest = 0u128;
         self.for_each_record(|key, value| {
             bytes += (key.len() + value.len()) as u64;
             digest = digest.wrapping_add(record_hash(hash64(key), value));
@@ -64,7 +67,8 @@ impl Table {
 
     /// Visits all records, and keeps no evicted leaf in memory.
     pub fn for_each_record(&self, mut visit: impl FnMut(&[u8], &[u8])) {
-        let (mut records, mut key) = (self.freeze(), Vec::new());
+        let mut records = self.freeze();
+        let mut key = Vec::new();
         while let Some((stored_key, value)) = records.next() {
             stored_key.copy_to(&mut key);
             visit(&key, value);

@@ -376,7 +376,8 @@ pub(super) fn remove(page: &mut Page, index: usize, pool: &mut PagePool) {
     let (from, to) = view.value_range(index);
     let size = LEN_BYTES + view.key(index).tail.len() + (to - from);
     let bytes = make_mut(page);
-    let (slot, end) = (slot_offset(bytes, index), slot_offset(bytes, count));
+    let slot = slot_offset(bytes, index);
+    let end = slot_offset(bytes, count);
     bytes.copy_within(slot + SLOT_BYTES..end, slot);
     set_u16(bytes, 0, count - 1);
     add_dead_bytes(bytes, size);
@@ -421,7 +422,8 @@ fn insert(bytes: &mut [u8], index: usize, tail: &[u8], value: &[u8]) {
     key.copy_from_slice(tail);
     rest[..value.len()].copy_from_slice(value);
     set_u32(bytes, 4, offset);
-    let (slot, end) = (slot_offset(bytes, index), slot_offset(bytes, count));
+    let slot = slot_offset(bytes, index);
+    let end = slot_offset(bytes, count);
     bytes.copy_within(slot..end, slot + SLOT_BYTES);
     set_slot(bytes, slot, tail, offset);
     set_u16(bytes, 0, count + 1);
@@ -451,13 +453,15 @@ fn size_class(needed_bytes: usize) -> usize {
 /// the start and the heap moves to the new end.
 fn grow(page: &mut Page, needed_bytes: usize, pool: &mut PagePool) {
     let view = PageView(page);
-    let (front_len, heap_bytes) = (slot_offset(page, view.count()), view.heap_bytes());
+    let front_len = slot_offset(page, view.count());
+    let heap_bytes = view.heap_bytes();
     if view.count() == 1 && view.key_tail(&view.slots()[0]).0 == front_len {
         return; // A page with a single record has a different layout.
     }
     let mut larger_page = pool.allocate(size_class(view.live_bytes() + needed_bytes).min(PAGE_MAX));
     let bytes = Arc::get_mut(&mut larger_page).expect("the page is not shared");
-    let (from, to) = (page.len() - heap_bytes, bytes.len() - heap_bytes);
+    let from = page.len() - heap_bytes;
+    let to = bytes.len() - heap_bytes;
     bytes[..front_len].copy_from_slice(&page[..front_len]);
     bytes[to..].copy_from_slice(&page[from..]);
     pool.recycle(std::mem::replace(page, larger_page));

@@ -72,7 +72,8 @@ impl Paging {
 
     #[cold]
     fn read_cached(&self, leaf_ref: LeafRef) -> &[u8] {
-        let (read_cache, offset) = (self.read_cache.get_or_init(Box::default), leaf_ref.location.offset);
+        let read_cache = self.read_cache.get_or_init(Box::default);
+        let offset = leaf_ref.location.offset;
         read_cache.get(&offset).unwrap_or_else(|| {
             let page = self.read_pages(&[leaf_ref]).remove(0);
             // The substitute for an unreadable page makes the reader pause, and no later reader finds it.
@@ -132,9 +133,11 @@ impl Paging {
     }
 
     fn try_read(&self, leaves: &[LeafRef]) -> Result<Vec<Page>, CorruptionError> {
-        let (mut decoder, mut pages) = (LeafDecoder::default(), Vec::with_capacity(leaves.len()));
+        let mut decoder = LeafDecoder::default();
+        let mut pages = Vec::with_capacity(leaves.len());
         for run in leaves.chunk_by(|previous, next| previous.location.can_coalesce(next.location)) {
-            let (offset, end) = (run[0].location.offset, run[run.len() - 1].location.end());
+            let offset = run[0].location.offset;
+            let end = run[run.len() - 1].location.end();
             let bytes = self.reader.as_ref().map_or(Vec::new(), |reader| reader.read(offset, (end - offset) as usize));
             for leaf_ref in run {
                 pages.push(decoder.decode(*leaf_ref, leaf_ref.location.slice(offset, &bytes))?.0);
@@ -257,7 +260,8 @@ impl Table {
         skips_shared: bool,
         mut visit: impl FnMut(Key<'_>, usize),
     ) -> Option<Vec<u8>> {
-        let ((leaves, next_key), mut pages) = (self.leaves_from(key), Vec::new());
+        let (leaves, next_key) = self.leaves_from(key);
+        let mut pages = Vec::new();
         let leaves = if skips_shared && self.is_path_shared(key) { &[] } else { leaves };
         for leaf in leaves.iter().filter_map(Leaf::resident) {
             if leaf.is_used.load(Ordering::Relaxed) {

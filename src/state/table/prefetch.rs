@@ -37,7 +37,8 @@ impl Table {
         let cache = self.path_cache.as_ref()?;
         let index = (cache.next_position..cache.path_count).find(|index| cache.paths[*index].0 == key_tag(key))?;
         let path = cache.paths[index].1;
-        let (slot, leaf) = (path.slot.ok()?, self.leaf(path)?);
+        let slot = path.slot.ok()?;
+        let leaf = self.leaf(path)?;
         let page = PageView(leaf.resident_page()?);
         (slot < page.count() && page.key(slot) == *key).then_some((index, leaf))
     }
@@ -130,7 +131,8 @@ impl Table {
 /// Returns the result of `Inner::find` for each node and its key.
 #[inline]
 fn find_children(nodes: &[&Inner], keys: &[impl AsRef<[u8]>]) -> [usize; PREFETCH_KEYS_MAX] {
-    let (mut partial_searches, mut children) = ([PartialSearch::Child(0); PREFETCH_KEYS_MAX], [0; PREFETCH_KEYS_MAX]);
+    let mut partial_searches = [PartialSearch::Child(0); PREFETCH_KEYS_MAX];
+    let mut children = [0; PREFETCH_KEYS_MAX];
     for ((partial, node), key) in partial_searches.iter_mut().zip(nodes).zip(keys) {
         *partial = node.begin_find(key.as_ref());
     }

@@ -71,7 +71,8 @@ fn random_value(rng: &mut Rng) -> Vec<u8> {
 /// Checks the cached paths directly. Other tests would miss a wrong path, because a write falls back to a normal search.
 #[test]
 fn prefetch_finds_path_to_each_key_of_deep_table() {
-    let (mut table, mut rng) = (Table::new(), Rng::new(1));
+    let mut table = Table::new();
+    let mut rng = Rng::new(1);
     let key = |index: u64| index.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
     (0..20_000).for_each(|index| assert!(!table.put(&key(index), &[7; 200])));
     let Node::Inner(root) = &table.root else { panic!("the table has one leaf") };
@@ -89,7 +90,8 @@ fn prefetch_finds_path_to_each_key_of_deep_table() {
 fn table_behaves_like_btreemap() {
     for seed in 0..24 {
         let mut rng = Rng::new(seed);
-        let (mut table, mut model) = (Table::new(), Model::new());
+        let mut table = Table::new();
+        let mut model = Model::new();
         let key_space = *rng.pick(&[40, 400, 20_000]);
         for round in 0..8 {
             // Rounds with mostly writes alternate with rounds with mostly removals, so that pages split and
@@ -138,7 +140,8 @@ fn table_behaves_like_btreemap() {
 fn a_frozen_view_ignores_later_writes() {
     for seed in 0..8 {
         let mut rng = Rng::new(seed);
-        let (mut table, mut model) = (Table::new(), Model::new());
+        let mut table = Table::new();
+        let mut model = Model::new();
         let mut views: Vec<View> = Vec::new();
         for step in 0..20_000 {
             let key = random_key(&mut rng, 3_000);
@@ -164,7 +167,8 @@ fn a_frozen_view_ignores_later_writes() {
 fn put_with_behaves_like_put() {
     for seed in 0..12 {
         let mut rng = Rng::new(seed);
-        let (mut table, mut model) = (Table::new(), Model::new());
+        let mut table = Table::new();
+        let mut model = Model::new();
         let mut views: Vec<View> = Vec::new();
         let key_space = *rng.pick(&[3, 50, 4_000]);
         let mut record = Vec::new();
@@ -225,7 +229,8 @@ fn ascending_keys_fill_their_pages() {
 fn sorted_records_load_into_the_same_table() {
     let mut rng = Rng::new(5);
     for size in [0, 1, 2, 100, 30_000] {
-        let (mut table, mut model) = (Table::new(), Model::new());
+        let mut table = Table::new();
+        let mut model = Model::new();
         for _ in 0..size {
             put(&mut table, &mut model, random_key(&mut rng, 100_000), random_value(&mut rng));
         }

@@ -23,7 +23,8 @@ impl UnorderedScan {
     /// Visits about `max_bytes` of records, or none while a leaf is being repaired. Returns true when the scan is complete. Use a
     /// short-lived view of the table, which frees the leaves that it has read.
     pub fn step(&mut self, table: &Table, max_bytes: usize, mut visitor: impl FnMut(&[u8], &[u8])) -> bool {
-        let (mut key, mut bytes) = (Vec::new(), 0);
+        let mut key = Vec::new();
+        let mut bytes = 0;
         let mut visit = |leaf: &Leaf| {
             let page = PageView(table.page(leaf));
             for index in 0..page.count() {
@@ -39,7 +40,8 @@ impl UnorderedScan {
             };
             let leaves = &unread_leaves[..unread_leaves.iter().take_while(fits).count()];
             if leaves.is_empty() {
-                (self.evicted_leaves, self.read_count) = (Vec::new(), None);
+                self.evicted_leaves = Vec::new();
+                self.read_count = None;
                 return self.has_seen_all_leaves;
             }
             if table.pool.paging.cache_leaves(leaves) {
@@ -63,7 +65,8 @@ impl UnorderedScan {
                 self.leaf_index += 1;
             }
             self.has_seen_all_leaves = next_key.is_none();
-            (self.node_key, self.leaf_index) = (next_key.unwrap_or_default().to_vec(), 0);
+            self.node_key = next_key.unwrap_or_default().to_vec();
+            self.leaf_index = 0;
         }
         self.evicted_leaves.sort_unstable_by_key(|leaf| leaf.location.offset);
         self.read_count = Some(0);

@@ -133,8 +133,8 @@ mod tests {
             [(500, 300, 6, false), (500, 300, 60, true), (500, 1024, 20, true), (4000, 300, 6, true)]
         {
             let mut schedule = Schedule::new(CheckpointLimits::default());
-            let (dirty, table_size) =
-                (DirtyStats { leaves: 75_000, bytes: 300 << 20 }, (table_mib << 10, table_mib << 20));
+            let dirty = DirtyStats { leaves: 75_000, bytes: 300 << 20 };
+            let table_size = (table_mib << 10, table_mib << 20);
             let progress = StateProgress { log_bytes: log_mib << 20, dirty, table_size, ..StateProgress::default() };
             schedule.on_progress(Nanos::from_millis(seconds * 1000), progress);
             assert_eq!(schedule.due_at() < Nanos::MAX, is_due, "{table_mib} MiB, {log_mib} MiB in {seconds} s");

@@ -17,7 +17,8 @@ const BASE: Base = Base { index: Index(5), epoch: Epoch(1), chain: Chain(9), tic
 /// Returns a data directory like the one that a restore creates in release 0.3.1, and the digest of its state. The state results
 /// from `put_count` writes to 100 keys.
 fn directory_with_snapshot(put_count: u32) -> (TestDisk, u128) {
-    let (mut machine, mut disk) = (Machine::new(), TestDisk::default());
+    let mut machine = Machine::new();
+    let mut disk = TestDisk::default();
     for n in 0..put_count {
         let put = Put { key: (n % 100).to_be_bytes().to_vec(), value: vec![n as u8; 200], ..Put::default() };
         let envelope = Envelope { realm: RealmId::Kv as u8, kind: WRITE, ..Envelope::default() };

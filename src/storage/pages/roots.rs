@@ -60,7 +60,8 @@ impl RootFiles {
     /// Starts tracking the existing `files`. If two files have the same index, the later entry is used, and the earlier file may
     /// be overwritten.
     pub fn new(cluster: ClusterId, files: &[File]) -> RootFiles {
-        let (mut by_index, mut duplicates) = (BTreeMap::new(), BTreeSet::new());
+        let mut by_index = BTreeMap::new();
+        let mut duplicates = BTreeSet::new();
         for &file in files {
             duplicates.extend(file.snapshot_index().and_then(|index| by_index.insert(index, file)));
         }
@@ -137,7 +138,8 @@ impl RootFiles {
 
     /// Starts to write and seal `root`, and returns the name of its file. Call `prepare_write` first.
     pub fn write(&mut self, base: Base, root: &Root) -> File {
-        let (index, name) = (base.index, self.unused_name(base.index));
+        let index = base.index;
+        let name = self.unused_name(base.index);
         let data = root.encode_twice(self.cluster, &base);
         let writer = FileWriter { name, footer: encode_footer(self.cluster, &base, &data), data, is_aborted: false };
         assert!(self.writers.insert(index, writer).is_none(), "the root at {index} is already being written");
@@ -157,7 +159,8 @@ impl RootFiles {
             return None; // A file that could not be removed is found at the next start.
         }
         let FileWriter { name, data, footer, is_aborted } = self.writers.get(&index)?;
-        let (name, length) = (*name, data.len() as u64);
+        let name = *name;
+        let length = data.len() as u64;
         let read_back = match result {
             _ if *is_aborted => {
                 self.abandon(index, name);

@@ -82,7 +82,8 @@ impl Slots {
     pub fn next_hole(&mut self, spare_count: usize) -> Option<Range<u32>> {
         let free = &self.free[..self.free.len().saturating_sub(spare_count)];
         let run = free.chunk_by(|high, low| *high == low + 1 && !high.is_multiple_of(HOLE_SLOTS_MAX)).next()?;
-        let (slots, count) = (run[run.len() - 1]..run[0] + 1, run.len());
+        let slots = run[run.len() - 1]..run[0] + 1;
+        let count = run.len();
         self.holes.extend(self.free.drain(..count));
         Some(slots)
     }

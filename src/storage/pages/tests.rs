@@ -134,7 +134,8 @@ fn extents_are_written_at_the_minimum_rate_or_as_the_log_demands() {
 fn the_page_files_keep_their_limit() {
     let mut harness = Harness::new();
     for index in 1..=9 {
-        let (is_sealed, slot_count) = (index == 8, if index < 8 { 2 } else { 3 });
+        let is_sealed = index == 8;
+        let slot_count = if index < 8 { 2 } else { 3 };
         harness.pages.volume.page_limit.set((index + slot_count) * EXTENT_BYTES);
         harness.pages.volume.pacer.created_bytes.fetch_add(EXTENT_BYTES, std::sync::atomic::Ordering::Relaxed);
         harness.pages.begin(Nanos(0), Base { index: Index(index), ..Base::default() }, None, None);

@@ -136,7 +136,8 @@ impl Fetcher {
         if self.jobs.is_empty() {
             return self.forget_failures_at.unwrap_or(Nanos::MAX);
         }
-        let (scan_at, peer_count) = (self.poll_scan(cx), cx.config.volume.peer_count.read());
+        let scan_at = self.poll_scan(cx);
+        let peer_count = cx.config.volume.peer_count.read();
         // A silent peer may have the last copy. If no other peer can help, the node waits for it.
         let mut requests = self.jobs.values().flat_map(|job| job.requests.values());
         let awaits_last_copy = load == Some(LoadKind::LastResort)
@@ -147,7 +148,8 @@ impl Fetcher {
         if awaits_last_copy || load.is_some() && peer_count > 0 && cx.config.volume.connected_peer_count.read() == 0 {
             self.progress_at = cx.now;
         }
-        let (now, timeout) = (cx.now, cx.config.limits.repair_timeout);
+        let now = cx.now;
+        let timeout = cx.config.limits.repair_timeout;
         let has_ended = |_: &u64, job: &mut Job| {
             job.requests.retain(|_, request| request.denials.len() as u64 <= peer_count);
             job.located_at.is_some_and(|time| job.requests.is_empty() || now > time.max(self.progress_at).plus(timeout))
@@ -167,8 +169,8 @@ impl Fetcher {
             let ids = new_jobs.filter(|(_, job)| Arc::ptr_eq(&job.range.root, root)).map(|(id, _)| *id);
             (Scan::new(root.clone()), ids.collect())
         });
-        let (mut jobs, mut found) =
-            (Vec::from_iter(self.jobs.iter_mut().filter(|(id, _)| ids.contains(id))), Vec::new());
+        let mut jobs = Vec::from_iter(self.jobs.iter_mut().filter(|(id, _)| ids.contains(id)));
+        let mut found = Vec::new();
         let poll_at = scan.poll(cx, |leaf, summaries| {
             let request = leaf.leaf_request();
             for (id, job) in &mut jobs {
@@ -192,7 +194,8 @@ impl Fetcher {
     }
 
     fn add_request(&mut self, cx: &mut Context, job_id: u64, leaf: IndexedLeaf) {
-        let (job, request) = (self.jobs.get_mut(&job_id).expect("the job is in progress"), leaf.leaf_request());
+        let job = self.jobs.get_mut(&job_id).expect("the job is in progress");
+        let request = leaf.leaf_request();
         if job.range.leaf.is_none() {
             cx.reads.on_damage(&job.range.root, leaf.offset(), request.leaf_ref.location.len as usize);
         }

@@ -155,7 +155,8 @@ impl RepairServer {
             running_jobs.take(RUNNING_JOBS_MAX).fold(false, |any, (id, job)| job.poll(*id, cx, checkpointer) | any);
         self.jobs.retain(|_, job| {
             let Phase::Done(bytes) = &mut job.phase else { return true };
-            let (id, bytes) = (job.request_id, std::mem::take(bytes));
+            let id = job.request_id;
+            let bytes = std::mem::take(bytes);
             match job.peer {
                 Some(to) => cx.send_to_order(StorageOut::LeafResponse { to, id, bytes }),
                 None => self.local_responses.push((id, bytes)),
@@ -186,7 +187,8 @@ impl RepairServer {
             let has_index = self.scan.take().is_some_and(|scan| !scan.has_failed());
             for job in self.jobs.values_mut() {
                 if let Phase::Scanning(source) = &mut job.phase {
-                    let (source, root) = (std::mem::take(source), job.roots.pop());
+                    let source = std::mem::take(source);
+                    let root = job.roots.pop();
                     job.has_index |= has_index;
                     job.read(source, root);
                 }

@@ -25,7 +25,10 @@ fn base(index: u64) -> Base {
 
 impl Harness {
     fn new() -> Harness {
-        let (inputs, outputs, events, requests) = (channel(64), channel(64), channel(64), channel(64));
+        let inputs = channel(64);
+        let outputs = channel(64);
+        let events = channel(64);
+        let requests = channel(64);
         let channels = StorageChannels { order: (outputs.0, inputs.1), apply: (requests.0, events.1) };
         let storage = Storage::new(CheckpointConfig::default(), ClusterId(1), PageFiles::default(), 0, channels);
         Harness { storage, disk: TestDisk::default(), order: (inputs.0, outputs.1), apply: (events.0, requests.1) }
@@ -45,7 +48,8 @@ impl Harness {
 
     /// Hands over an empty state for a checkpoint.
     fn begin_checkpoint(&mut self, index: u64) {
-        let (mut machine, mut tables) = (Machine::new(), SavedTables::default());
+        let mut machine = Machine::new();
+        let mut tables = SavedTables::default();
         self.apply.0.send(StateEvent::CheckpointBegun(base(index), Box::new(tables.begin_checkpoint(&mut machine))));
         while tables.can_collect(&machine) {
             self.apply.0.send(StateEvent::Changed(tables.collect(&mut machine)));

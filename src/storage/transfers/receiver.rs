@@ -154,8 +154,8 @@ impl Receiver {
             Some(local) => (local.index, DeltaReceiver::new(&checkpointer.index)),
             None => (Index(0), DeltaReceiver::new(&CheckpointIndex::new(cx.config.extent_bytes))),
         };
-        let (reads, span) =
-            (parent.clone().map(ReadScheduler::new), tracing::error_span!("transfer", index = %base.index));
+        let reads = parent.clone().map(ReadScheduler::new);
+        let span = tracing::error_span!("transfer", index = %base.index);
         tracing::info!(parent: &span, %since, "receiving the changes of the state from a peer");
         let bytes_max = match &parent {
             Some(local) if !cx.pages.is_disk_full => {

@@ -75,7 +75,8 @@ impl Senders {
         if cx.now < self.paused_until {
             return self.paused_until;
         }
-        let (mut deadline, mut sent_bytes) = (Nanos::MAX, 0);
+        let mut deadline = Nanos::MAX;
+        let mut sent_bytes = 0;
         self.by_peer.retain(|_, sender| cx.now < sender.timeout_at);
         self.for_each(cx, |cx, to, sender| {
             if sender.delta.has_work() {

@@ -23,7 +23,9 @@ pub struct RawSettings {
 }
 
 pub fn read(args: &[String]) -> Result<RawSettings> {
-    let (mut settings, mut flags, mut args) = (RawSettings::default(), Vec::new(), args.iter());
+    let mut settings = RawSettings::default();
+    let mut flags = Vec::new();
+    let mut args = args.iter();
     while let Some(arg) = args.next() {
         let Some(name) = arg.strip_prefix("--").or(arg.strip_prefix('-')) else {
             bail!("{arg:?} is not a flag; `quorate consul agent -help` lists them");

@@ -67,7 +67,8 @@ pub fn start(
             std::thread::sleep(RETRY_DELAY / 10);
         }
         let server = Server { endpoint, admin_token: admin_token.get(), unknown_token_at: OnceCell::new() };
-        let (mut registrations, mut next_update) = (Vec::new(), Some(initial_definitions));
+        let mut registrations = Vec::new();
+        let mut next_update = Some(initial_definitions);
         while let Some(definitions) = next_update {
             registrations = replace(&server, &registrations, definitions);
             next_update = updates.recv().ok().map(|list| updates.try_iter().last().unwrap_or(list));

@@ -236,7 +236,8 @@ impl Settings {
         let socket_path = self.http_addr.strip_prefix("unix://").filter(|_| self.http_port > 0).map(PathBuf::from);
         let http =
             if socket_path.is_some() { Listen::Off } else { self.listen_address(&self.http_addr, self.http_port)? };
-        let (dns, mut warnings) = (self.listen_address(&self.dns_addr, self.dns_port)?, Vec::new());
+        let dns = self.listen_address(&self.dns_addr, self.dns_port)?;
+        let mut warnings = Vec::new();
         let mut https = self.listen_address(&self.https_addr, self.https_port)?.address();
         // Only warn, because Consul also starts without a certificate and then fails every handshake.
         if let Some(address) = https.take_if(|_| !has_own_tls && !self.tls.has_certificate()) {
@@ -292,7 +293,8 @@ impl Settings {
         dns_args.consul_dns_service_ttl = Some(self.service_ttls);
         dns_args.consul_dns_recursors = Some(self.recursors);
 
-        let (has_native, has_admin) = (extra_args.doors.native.native.is_some(), extra_args.admin.is_some());
+        let has_native = extra_args.doors.native.native.is_some();
+        let has_admin = extra_args.admin.is_some();
         let mut defaults = config::Args::default();
         defaults.doors.zk.zk = Some(Listen::Off);
         defaults.doors.consul.consul_loopback_checks = Some(self.is_dev);

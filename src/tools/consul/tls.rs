@@ -65,7 +65,8 @@ impl TlsSettings {
             let path = [field(&self.https), field(&self.defaults)].into_iter().find(|file| !file.is_empty());
             path.map(PathBuf::from).with_context(|| format!("ports.https: tls.defaults.{name} is missing"))
         };
-        let (cert, key) = (file("cert_file", |section| &section.cert)?, file("key_file", |section| &section.key)?);
+        let cert = file("cert_file", |section| &section.cert)?;
+        let key = file("key_file", |section| &section.key)?;
         let ca = self.verifies_clients().then(|| file("ca_file", |section| &section.ca)).transpose()?;
         let tls13_only = self.https.tls13_only.or(self.defaults.tls13_only).unwrap_or(false);
         Ok(TlsOptions { cert, key, ca, tls13_only, ..TlsOptions::default() })

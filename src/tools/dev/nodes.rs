@@ -232,7 +232,8 @@ impl Node {
         command.stdin(Stdio::null()).stdout(log_copy).stderr(log);
         // Ctrl-C in a terminal must reach only this process, which then stops the nodes.
         command.process_group(0);
-        let (parent_pid, cores) = (std::process::id(), spec.cores.clone());
+        let parent_pid = std::process::id();
+        let cores = spec.cores.clone();
         // SAFETY: between fork and exec, the closure only makes system calls and allocates no memory.
         unsafe {
             command.pre_exec(move || {

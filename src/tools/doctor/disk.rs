@@ -44,7 +44,8 @@ pub fn check_latency(config: &Config, report: &mut Report) {
         report.ok("direct I/O", "the file system supports O_DIRECT");
     }
     latencies.sort_unstable();
-    let (dir, median) = (dir.display(), latencies[WRITE_COUNT / 2]);
+    let dir = dir.display();
+    let median = latencies[WRITE_COUNT / 2];
     let [median_ms, worst_ms] = [median, latencies[WRITE_COUNT - 1]].map(|time| format_millis(time.as_secs_f64()));
     let message = format!("a synced write in {dir} takes {median_ms} ms, the worst of {WRITE_COUNT} took {worst_ms}");
     if median > SLOW_THRESHOLD {

@@ -11,7 +11,8 @@ use super::{Report, RunningNode};
 
 pub fn check(config: &Config, running_node: Option<&RunningNode>, report: &mut Report) {
     let doors = config.listen.iter().map(|(door, address)| (runtime::door_name(*door), *address));
-    let (mut free_ports, mut node_ports) = (Vec::new(), Vec::new());
+    let mut free_ports = Vec::new();
+    let mut node_ports = Vec::new();
     for (door, address) in doors.chain(config.admin.map(|address| ("admin", address))) {
         let label = format!("{} ({door})", address.port());
         match TcpListener::bind(address).map_err(|error| error.kind()) {

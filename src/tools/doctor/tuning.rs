@@ -102,7 +102,8 @@ impl Host<'_> {
 
 fn write_cache(host: &Host<'_>) -> Finding {
     let [cache, fua] = ["write_cache", "fua"].map(|name| host.read(&format!("{}/queue/{name}", host.disk)));
-    let (cache, has_fua) = (cache?, fua? == "1");
+    let cache = cache?;
+    let has_fua = fua? == "1";
     Some((
         format!("the disk's cache is {cache}, {} FUA", if has_fua { "with" } else { "without" }),
         cache == "write back" && !has_fua,
@@ -226,8 +227,8 @@ mod tests {
 
     #[test]
     fn bad_settings_are_found() {
-        let (dir, config) =
-            (testkit::temp_dir(), quorate_runtime::config::Args::default().check(Topology::uniform(4)).unwrap());
+        let dir = testkit::temp_dir();
+        let config = quorate_runtime::config::Args::default().check(Topology::uniform(4)).unwrap();
         let host = Host { root: dir.path().into(), config: &config, process: "proc/7".into(), disk: "disk".into() };
         let write = |path: &str, text| {
             std::fs::create_dir_all(dir.path().join(path).parent().unwrap()).unwrap();

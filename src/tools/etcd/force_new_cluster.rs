@@ -21,7 +21,8 @@ const BACKUP_DIR: &str = "before-force";
 
 pub fn run(plan: &StartupPlan) -> Result<()> {
     let data_dir = &plan.config.data_dir;
-    let (backup_dir, new_dir) = (data_dir.join(BACKUP_DIR), data_dir.join(STAGE_DIRS[0]));
+    let backup_dir = data_dir.join(BACKUP_DIR);
+    let new_dir = data_dir.join(STAGE_DIRS[0]);
     // Apply the flag only once. Otherwise, a flag left in a deployment manifest would remove all new members at the next start.
     if backup_dir.exists() {
         tracing::warn!(
@@ -35,7 +36,8 @@ pub fn run(plan: &StartupPlan) -> Result<()> {
         fs::remove_dir_all(&new_dir).with_context(error_context)?;
     }
     fs::create_dir(&new_dir).with_context(error_context)?;
-    let (file, mut config) = (new_dir.join("state"), plan.config.clone());
+    let file = new_dir.join("state");
+    let mut config = plan.config.clone();
     config.data_dir = new_dir.clone();
     config.cluster = None;
     config.members = vec![(config.node, plan.own_url.address.clone())];

@@ -16,7 +16,9 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the cluster id and the node id that the cluster has assigned to this joining node.
 pub fn find_cluster(plan: &StartupPlan) -> Result<(ClusterId, NodeId)> {
-    let (started_at, own_url, mut has_member_list) = (Instant::now(), &plan.own_url, false);
+    let started_at = Instant::now();
+    let own_url = &plan.own_url;
+    let mut has_member_list = false;
     loop {
         let mut errors = Vec::new();
         for (url, response) in query_members(plan)? {
@@ -58,7 +60,8 @@ fn find_self<'m>(members: &'m Membership, own_url: &Url) -> Option<&'m Member> {
 }
 
 fn already_member_error(plan: &StartupPlan, member: &Member) -> anyhow::Error {
-    let (name, own_url) = (plan.config.doors.etcd.name.as_deref().unwrap_or_default(), &plan.own_url);
+    let name = plan.config.doors.etcd.name.as_deref().unwrap_or_default();
+    let own_url = &plan.own_url;
     anyhow!(
         "{own_url} is member {} already, with another data directory than {}, which is empty. If that one is lost: etcdctl member \
          remove it, etcdctl member add {name} --peer-urls={own_url}, then start with --initial-cluster-state=existing",

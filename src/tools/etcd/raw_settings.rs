@@ -66,7 +66,8 @@ type Values = Vec<(&'static Flag, String)>;
 
 /// Parses `-flag`, `--flag=value` and `--flag value`. Returns the path of the configuration file separately.
 fn parse_command_line(args: &[String]) -> Result<(Values, Option<String>)> {
-    let (mut values, mut path) = (Vec::new(), None);
+    let mut values = Vec::new();
+    let mut path = None;
     let mut rest = args.iter();
     while let Some(arg) = rest.next() {
         let Some(flag_text) = arg.strip_prefix('-').filter(|rest| !rest.is_empty()) else {

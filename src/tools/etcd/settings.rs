@@ -140,7 +140,8 @@ impl TlsSettings {
             (true, false) => AllowedNames::Hosts(self.allowed_hosts.clone()),
             (false, false) => bail!("--{prefix}cert-allowed-cn and --{prefix}cert-allowed-hostname exclude each other"),
         };
-        let (ca, crl) = (self.ca.clone(), self.crl.clone());
+        let ca = self.ca.clone();
+        let crl = self.crl.clone();
         Ok(tls::TlsOptions { cert, key, ca, crl, tls13_only, allowed_names })
     }
 
@@ -153,7 +154,8 @@ impl TlsSettings {
                  --{prefix}cert-file, --{prefix}key-file and --{prefix}trusted-ca-file"
             );
         }
-        let (cert, key) = (dir.join("cert.pem"), dir.join("key.pem"));
+        let cert = dir.join("cert.pem");
+        let key = dir.join("key.pem");
         Ok(tls::TlsOptions { cert, key, tls13_only, ..tls::TlsOptions::default() })
     }
 }
@@ -186,7 +188,8 @@ impl Settings {
         let mut client_urls = urls_or_default(self.listen_clients, 2379);
         client_urls.extend(self.listen_http.unwrap_or_default());
         let metrics_urls = self.listen_metrics.unwrap_or_default();
-        let (mut listen, mut listen_unix) = (Vec::new(), Vec::new());
+        let mut listen = Vec::new();
+        let mut listen_unix = Vec::new();
         for (urls, doors) in [
             (&client_urls, [etcd::CLIENT_PLAIN_LISTENER, etcd::CLIENT_LISTENER]),
             (&metrics_urls, [etcd::METRICS_PLAIN_LISTENER, etcd::METRICS_LISTENER]),
@@ -240,7 +243,8 @@ impl Settings {
             ));
         }
 
-        let (has_native, has_admin) = (extra_args.doors.native.native.is_some(), extra_args.admin.is_some());
+        let has_native = extra_args.doors.native.native.is_some();
+        let has_admin = extra_args.admin.is_some();
         let mut defaults = config::Args { kv_auto_compact: Some(false), ..config::Args::default() };
         defaults.doors.zk.zk = Some(Listen::Off);
         let mut config = self.args.or(extra_args).or(defaults).check(quorate_runtime::detect_topology())?;

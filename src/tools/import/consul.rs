@@ -52,7 +52,8 @@ fn format_counts(counts: &BTreeMap<&'static str, u64>) -> String {
 
 fn read_snapshot(path: &Path, importer: Importer) -> Result<(Catalog, Importer)> {
     let mut file = File::open(path)?;
-    let (mut reader, mut import) = (ArchiveReader::new(importer), CatalogImporter::default());
+    let mut reader = ArchiveReader::new(importer);
+    let mut import = CatalogImporter::default();
     let mut buf = vec![0; 64 << 10];
     while let length @ 1.. = file.read(&mut buf)? {
         reader.feed(&buf[..length])?;

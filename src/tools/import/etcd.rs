@@ -158,8 +158,11 @@ fn import_database<S: Source>(
     revision_bump: u64,
     cluster: ClusterId,
 ) -> Result<(Kv, ImportStats), Error> {
-    let (mut secret, mut import, mut last_revision) = (SecretDeriver::new(cluster), KvImporter::default(), 1);
-    let (leases, users) = (snapshot::read_leases(database)?, snapshot::read_users(database)?);
+    let mut secret = SecretDeriver::new(cluster);
+    let mut import = KvImporter::default();
+    let mut last_revision = 1;
+    let leases = snapshot::read_leases(database)?;
+    let users = snapshot::read_users(database)?;
     let mut stats = ImportStats { changes: 0, leases: leases.len(), users: users.users.len() };
     leases.into_iter().for_each(|(id, ttl_s)| import.add_lease(id, ttl_s));
     if let Some(mut changes) = database.bucket(records::KEY)? {

@@ -55,7 +55,9 @@ pub fn run(args: Args) -> Result<()> {
         SessionPolicy::Keep => state.drop_orphans(),
         SessionPolicy::Drop => state.drop_sessions(),
     }
-    let (nodes, sessions, zxid) = (state.nodes.len(), state.sessions.len(), state.zxid);
+    let nodes = state.nodes.len();
+    let sessions = state.sessions.len();
+    let zxid = state.zxid;
     let tree = state.into_tree().map_err(|error| anyhow!("{}: {error}", args.datadir.display()))?;
     let ready_message = super::create_data_dir(&config, Machine::with_tree(tree))?;
     println!("{nodes} nodes and {sessions} sessions as of zxid 0x{zxid:x}; {ready_message}");
@@ -70,7 +72,8 @@ pub fn read(
     overrides: Overrides,
     mut warn: impl FnMut(String),
 ) -> Result<ImportState> {
-    let (data_dir, log_dir) = (version_dir(data_dir), version_dir(log_dir));
+    let data_dir = version_dir(data_dir);
+    let log_dir = version_dir(log_dir);
     let mut state = match newest_snapshot(&data_dir, &mut warn)? {
         Some(state) => state,
         None if overrides.trust_empty => ImportState::empty(),

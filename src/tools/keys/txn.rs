@@ -168,7 +168,8 @@ mod tests {
     /// The example in `--help` must be valid.
     #[test]
     fn the_example_is_a_transaction() {
-        let (from, to) = (INPUT_HELP.find('{').unwrap(), INPUT_HELP.rfind("] }").unwrap() + 3);
+        let from = INPUT_HELP.find('{').unwrap();
+        let to = INPUT_HELP.rfind("] }").unwrap() + 3;
         assert_eq!(parse_txn(&INPUT_HELP[from..to]).unwrap().nodes[0].then.len(), 3);
     }
 }

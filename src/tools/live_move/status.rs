@@ -9,7 +9,9 @@ fn megabytes(bytes: &Value) -> String {
 
 /// Returns a one-line summary of the move's state.
 pub fn summary(report: &Value) -> String {
-    let (phase, load, verification) = (json::text(&report["phase"]), &report["load"], &report["verification"]);
+    let phase = json::text(&report["phase"]);
+    let load = &report["load"];
+    let verification = &report["verification"];
     let lag = match report["lag"]["ms"].as_u64() {
         None => "the lag is unknown".to_owned(),
         Some(ms) if report["primary"] == "quorate" => format!("etcd is {ms} ms behind"),
@@ -18,7 +20,8 @@ pub fn summary(report: &Value) -> String {
     match phase {
         "none" => "no move is in progress".to_owned(),
         "loading" => {
-            let (loaded_size, total_size) = (megabytes(&load["bytes"]), megabytes(&load["total"]));
+            let loaded_size = megabytes(&load["bytes"]);
+            let total_size = megabytes(&load["total"]);
             format!("loading: {}, {loaded_size} of {total_size}", json::text(&load["step"]))
         }
         _ if report["rollback"]["possible"] == false => format!("{phase}, rollback is no longer possible"),
@@ -90,7 +93,8 @@ pub fn format_comparison(compare: &Value) -> String {
 
 pub fn format_differences(data: &Value) -> String {
     let format_side = |name: &str, difference: &Value| {
-        let (response, record) = (&difference[name], &difference[name]["record"]);
+        let response = &difference[name];
+        let record = &difference[name]["record"];
         let record = if record.is_null() { "no further key".to_owned() } else { record.to_string() };
         let [revision, count, more] = ["revision", "count", "more"].map(|key| &response[key]);
         format!("  {name:<8} revision {revision}, count {count}, more {more}: {record}\n")

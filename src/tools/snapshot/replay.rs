@@ -75,7 +75,8 @@ pub fn run(args: &Args) -> Result<()> {
     let recovery =
         examine(&mut disk, &Params::default(), ExpectedOwner { cluster, node: None }).with_context(log_dir_context)?;
     let load_from_dir = || newest_state(&mut disk, &args.log, &recovery, args.until).with_context(log_dir_context);
-    let (cluster, (base, mut machine)) = (recovery.superblock.cluster, initial_state.map_or_else(load_from_dir, Ok)?);
+    let cluster = recovery.superblock.cluster;
+    let (base, mut machine) = initial_state.map_or_else(load_from_dir, Ok)?;
     let end_position = replay(&mut disk, &recovery, &mut machine, base, args.until).with_context(log_dir_context)?;
 
     write_snapshot(&mut machine, cluster, end_position.base, &args.to)?;
@@ -93,7 +94,8 @@ pub fn run(args: &Args) -> Result<()> {
 
 pub(super) fn write_snapshot(machine: &mut Machine, cluster: ClusterId, base: Base, path: &Path) -> Result<()> {
     standalone::check_level(machine).context("the data directory belongs to another release")?;
-    let (temp_path, chunks) = (temp_path_for(path)?, SnapshotChunks(machine.freeze(base.index)));
+    let temp_path = temp_path_for(path)?;
+    let chunks = SnapshotChunks(machine.freeze(base.index));
     let write = || {
         let mut standalone = StandaloneFile::create_empty(&temp_path, base.index)?;
         snapshot::write(&mut standalone, cluster, File::Snapshot(base.index), chunks, base)?;
@@ -224,7 +226,8 @@ pub(super) fn apply(machine: &mut Machine, batch: &Batch, drops: &[DropCommand])
     let header = batch.header();
     let ctx =
         ApplyContext { index: header.index, wall_ms: header.wall_ms, ticks: header.ticks, ..ApplyContext::default() };
-    let (mut rest, effects) = (batch.body(), &mut Effects::default());
+    let mut rest = batch.body();
+    let effects = &mut Effects::default();
     loop {
         let position = CommandPosition { index: header.index, offset: (batch.body().len() - rest.len()) as u64 };
         let Some(command) = Command::decode(&mut rest) else { break };

@@ -31,7 +31,8 @@ pub struct Args {
 pub fn run(args: &Args) -> Result<ExitCode> {
     temp_path_for(&args.to)?;
     let dir = Arc::new(DataDir::open_read_only(&args.dir)?);
-    let (mut disk, dir_name) = (FileDisk::new(dir.clone()), || args.dir.display().to_string());
+    let mut disk = FileDisk::new(dir.clone());
+    let dir_name = || args.dir.display().to_string();
     let recovery = examine(&mut disk, &Params::default(), ExpectedOwner::default()).with_context(dir_name)?;
     let (mut base, Salvaged { mut machine, lost_ranges }) = best_state(&dir, &recovery)
         .with_context(dir_name)
@@ -41,8 +42,9 @@ pub fn run(args: &Args) -> Result<ExitCode> {
         Vec::from_iter(lost_ranges.iter().map(|range| format!("lost: {range}; records: {}", range.record_count)));
     let losses = Vec::from_iter(lost_ranges.iter().map(|range| machine.describe_loss(range.clone(), &[])));
     machine.drop_ranges(&lost_ranges)?;
-    let (drops, last_index, mut first_affected_index) =
-        (replay::read_drops(&mut disk, &recovery), recovery.log.last_index(), None);
+    let drops = replay::read_drops(&mut disk, &recovery);
+    let last_index = recovery.log.last_index();
+    let mut first_affected_index = None;
     while base.index < last_index {
         let index = base.index.next();
         let Some(batch) =
@@ -71,7 +73,8 @@ pub fn run(args: &Args) -> Result<ExitCode> {
 
 /// Returns the state from which the log can be replayed furthest, and among those the one that has lost least.
 fn best_state(dir: &Arc<DataDir>, recovery: &RecoveryPlan) -> Result<(Base, Salvaged)> {
-    let (log, mut disk) = (&recovery.log, FileDisk::new(dir.clone()));
+    let log = &recovery.log;
+    let mut disk = FileDisk::new(dir.clone());
     let cost = |(base, state): &(Base, Salvaged)| {
         let indexes = base.index.0 + 1..=log.last_index().0;
         let lost_batches =

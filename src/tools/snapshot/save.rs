@@ -65,7 +65,8 @@ fn trigger_snapshot(nodes: &AdminTargets) -> Result<AdminEndpoint> {
     };
     let target_index =
         request_snapshot()?["index"].as_u64().context("the leader runs an older release; pass --stale")?;
-    let (started_at, mut previous_index) = (Instant::now(), None);
+    let started_at = Instant::now();
+    let mut previous_index = None;
     loop {
         let statuses = nodes.fetch_statuses()?;
         let index = statuses.iter().filter_map(|status| status.number("snapshot")).max();

@@ -112,7 +112,8 @@ pub fn load(path: &Path) -> Result<(StandaloneFile, VerifiedSnapshot, Machine)> 
 pub fn read(path: &Path, max_bytes: u64) -> Result<(StandaloneFile, VerifiedSnapshot, Machine, (u64, u64))> {
     let (mut standalone, trailer) = open(path)?;
     let is_large = trailer.length > max_bytes;
-    let (mut loader, mut load_error) = (Loader::new(trailer.index), None);
+    let mut loader = Loader::new(trailer.index);
+    let mut load_error = None;
     let verified_snapshot = standalone.check(&trailer, |bytes| {
         if load_error.is_none() {
             load_error = loader.feed(bytes).err();

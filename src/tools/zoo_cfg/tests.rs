@@ -105,7 +105,8 @@ fn an_ensemble_keeps_its_certificates() {
     let quorum = "ssl.quorum.keyStore.location=/q.pem\nssl.quorum.trustStore.location=/qca.pem\n";
     let (config, warning) = apply(&format!("{text}{quorum}")).unwrap();
     let host_tls = config.host_tls.unwrap();
-    let (clients, peers) = (host_tls.clients.unwrap(), host_tls.peers.unwrap());
+    let clients = host_tls.clients.unwrap();
+    let peers = host_tls.peers.unwrap();
     assert_eq!((clients.cert, peers.cert), ("/k.pem".into(), "/q.pem".into()));
     assert_eq!((host_tls.client_auth, peers.ca, warning), (ClientAuth::Optional, Some("/qca.pem".into()), None));
 }

@@ -10,7 +10,8 @@ pub(super) fn split_data_frame(out: &mut Vec<u8>, start: usize, frame_max: usize
     out.resize(out.len() + extra_frame_count * frame::HEADER_BYTES, 0);
     // Work backwards, so that no payload is overwritten before it has moved.
     for index in (0..=extra_frame_count).rev() {
-        let (source_offset, size) = (payload_start + index * frame_max, frame_max.min(length - index * frame_max));
+        let source_offset = payload_start + index * frame_max;
+        let size = frame_max.min(length - index * frame_max);
         let target_offset = source_offset + index * frame::HEADER_BYTES;
         out.copy_within(source_offset..source_offset + size, target_offset);
         out[target_offset - frame::HEADER_BYTES..target_offset].copy_from_slice(&frame_header(

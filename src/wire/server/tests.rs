@@ -83,7 +83,8 @@ fn receive_frames(
 
 /// Parses the output into one (kind, flags, stream, length) tuple per frame.
 fn parse_frames(out: &[u8]) -> Vec<(u8, u8, u32, usize)> {
-    let (mut rest, mut frames) = (out, Vec::new());
+    let mut rest = out;
+    let mut frames = Vec::new();
     while let Some(frame) = parse_frame(rest).unwrap() {
         frames.push((frame.kind, frame.flags, frame.stream, frame.body.len()));
         rest = &rest[frame::HEADER_BYTES + frame.body.len()..];
@@ -93,7 +94,8 @@ fn parse_frames(out: &[u8]) -> Vec<(u8, u8, u32, usize)> {
 }
 
 fn connected_server() -> (Server<u8>, Vec<u8>) {
-    let (mut server, mut out) = (Server::default(), Vec::new());
+    let mut server = Server::default();
+    let mut out = Vec::new();
     let input = [PREFACE, &window_settings(&[])].concat();
     assert_eq!(receive(&mut server, &input, &mut out).unwrap(), ["window"]);
     let kinds: Vec<u8> = parse_frames(&out).iter().map(|frame| frame.0).collect();
@@ -107,7 +109,10 @@ fn a_call_is_received_and_answered_however_it_is_split() {
     let request = [headers_frame(1, "/a", frame::END_HEADERS), data_frame(1, b"hello", frame::END_STREAM)].concat();
     let input = [PREFACE, &window_settings(&[70_000]), &request, &raw_frame(frame::PING, 0, 0, b"12345678")].concat();
     for chunk_len in [1, 7, 1000] {
-        let (mut server, mut out, mut buffer, mut events) = (Server::default(), Vec::new(), Vec::new(), Vec::new());
+        let mut server = Server::default();
+        let mut out = Vec::new();
+        let mut buffer = Vec::new();
+        let mut events = Vec::new();
         for bytes in input.chunks(chunk_len) {
             buffer.extend_from_slice(bytes);
             let mut rest = &buffer[..];
@@ -257,7 +262,8 @@ fn long_data_is_split_in_place() {
         let mut out = vec![7; 3 + frame::HEADER_BYTES];
         out.extend_from_slice(&content);
         split_data_frame(&mut out, 3, 100, 5);
-        let (mut rest, mut joined_data) = (&out[3..], Vec::new());
+        let mut rest = &out[3..];
+        let mut joined_data = Vec::new();
         while !rest.is_empty() {
             let size = usize::from(u16::from_be_bytes([rest[1], rest[2]]));
             assert!(size <= 100 && rest[3] == frame::DATA && rest[8] == 5, "{length}");

@@ -136,7 +136,8 @@ fn random_writes(address: SocketAddr, rng: &mut Rng) -> Option<()> {
             requests.truncate(length);
         }
     }
-    let (mut stream, mut buffer) = (testkit::connect(address, None, TIMEOUT).ok()?, [0; 4096]);
+    let mut stream = testkit::connect(address, None, TIMEOUT).ok()?;
+    let mut buffer = [0; 4096];
     stream.write_all(&requests).ok()?;
     while client.response_counts().accepted + client.response_counts().rejected < WRITES {
         let count = stream.read(&mut buffer).ok().filter(|count| *count > 0)?;

@@ -19,9 +19,11 @@ fn start_single(dir: &Path, extra_args: &[&str]) -> (Process, SocketAddr) {
 #[test]
 fn a_forced_cluster_has_the_data_and_a_new_identity() {
     let tmp = temp_dir();
-    let (dir, cluster) = (tmp.path(), ["a", "b"].map(Member::new));
+    let dir = tmp.path();
+    let cluster = ["a", "b"].map(Member::new);
     let [lost_member, survivor] = cluster;
-    let (addr, log) = (survivor.client_addr, dir.join("b.log"));
+    let addr = survivor.client_addr;
+    let log = dir.join("b.log");
     let survivor_node = start(&survivor.flags(dir, &cluster, &[]));
     let waiting_line = format!("waiting for node 1 at localhost:{}", lost_member.peer_addr.port());
     wait_for("a log line", || std::fs::read_to_string(&log).ok().filter(|text| text.contains(&waiting_line)));
@@ -43,7 +45,8 @@ fn a_forced_cluster_has_the_data_and_a_new_identity() {
     drop(survivor_node);
 
     // Simulate a crash in the last step of `--force-new-cluster`.
-    let (data, staging_dir) = (dir.join("b"), dir.join("b/forced-in"));
+    let data = dir.join("b");
+    let staging_dir = dir.join("b/forced-in");
     std::fs::create_dir(&staging_dir).unwrap();
     let files = std::fs::read_dir(&data).unwrap().map(Result::unwrap);
     for file in files.filter(|file| file.file_name().to_string_lossy().starts_with("segment")).collect::<Vec<_>>() {
@@ -60,8 +63,10 @@ fn a_forced_cluster_has_the_data_and_a_new_identity() {
 #[test]
 fn a_unix_socket_is_reusable_after_a_kill() {
     // Use the system's temporary directory, because a socket's path must be short.
-    let (dir, member) = (tempfile::tempdir().unwrap(), Member::new("a"));
-    let (tmp, socket) = (temp_dir(), dir.path().join("socket"));
+    let dir = tempfile::tempdir().unwrap();
+    let member = Member::new("a");
+    let tmp = temp_dir();
+    let socket = dir.path().join("socket");
     let mut flags = member.flags(tmp.path(), &[member], &[]);
     flags.extend(["listen", "advertise"].map(|kind| format!("--{kind}-client-urls=unix://{}", socket.display())));
     for _ in 0..2 {
@@ -76,13 +81,15 @@ fn a_unix_socket_is_reusable_after_a_kill() {
 fn idle_tokens_expire_and_streams_are_limited() {
     let tmp = temp_dir();
     let (_node, addr) = start_single(tmp.path(), &["--auth-token-ttl=3", "--max-concurrent-streams=77"]);
-    let (mut stream, mut settings) = (TcpStream::connect(addr).unwrap(), [0; 21]);
+    let mut stream = TcpStream::connect(addr).unwrap();
+    let mut settings = [0; 21];
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").unwrap();
     stream.read_exact(&mut settings).unwrap();
     assert_eq!(settings[15..], [0, 3, 0, 0, 0, 77]);
 
     let log_in = enable_auth(addr);
-    let (used_token, idle_token) = (log_in(), log_in());
+    let used_token = log_in();
+    let idle_token = log_in();
     let is_accepted = |token: &str| {
         let header = format!("Authorization: {token}\r\n");
         http::request(addr, None, "POST /v3/kv/range", &header, br#"{"key":"YQ=="}"#).unwrap().status == 200
@@ -108,8 +115,11 @@ fn enable_auth(addr: SocketAddr) -> impl Fn() -> String {
 /// Such a certificate can also serve as the public key for JSON Web Tokens.
 #[test]
 fn self_signed_certificates_are_accepted_where_they_are_trusted() {
-    let (tmp, member, tls_addr) = (temp_dir(), Member::new("a"), free_port());
-    let (dir, plain_addr) = (tmp.path(), member.client_addr);
+    let tmp = temp_dir();
+    let member = Member::new("a");
+    let tls_addr = free_port();
+    let dir = tmp.path();
+    let plain_addr = member.client_addr;
     let [trusted_ca, untrusted_ca] = ["known", "unknown"].map(|name| Authority::new(dir, name));
     let server_credentials = trusted_ca.issue("server", "/CN=server", &["127.0.0.1"], 30);
     let Credentials { cert: jwt_cert, key: jwt_key } = untrusted_ca.credentials();
@@ -130,7 +140,8 @@ fn self_signed_certificates_are_accepted_where_they_are_trusted() {
 
 #[test]
 fn gateway_skips_dead_members() {
-    let (tmp, dead_addr) = (temp_dir(), free_port());
+    let tmp = temp_dir();
+    let dead_addr = free_port();
     let (_node, addr) = start_single(tmp.path(), &[]);
     for command in ["gateway", "grpc-proxy"] {
         let proxy_addr = free_port();

@@ -104,7 +104,8 @@ fn the_state_of_an_earlier_time_can_be_restored() {
 
 #[test]
 fn a_url_is_not_taken_for_a_local_path() {
-    let (server_dir, work_dir) = (temp_dir(), temp_dir());
+    let server_dir = temp_dir();
+    let work_dir = temp_dir();
     let mut server = Server::new(&server_dir.join("node"));
     server.start();
     let admin = server.admin_address();
@@ -156,7 +157,8 @@ fn backup_at_level(level: u16) -> Vec<u8> {
 #[test]
 fn a_backup_of_a_later_release_is_rejected() {
     let dir = temp_dir();
-    let (backup, data) = (dir.join("backup"), dir.join("data"));
+    let backup = dir.join("backup");
+    let data = dir.join("data");
     std::fs::write(&backup, backup_at_level(TEST_FEATURE_LEVEL)).unwrap();
     let expected = format!("feature level {TEST_FEATURE_LEVEL}");
 

@@ -36,7 +36,8 @@ fn top_fails_over_to_another_member() {
 
 /// Runs `quorate doctor`. Returns the archive as text, the findings, and the exit status.
 fn doctor(cluster: &Cluster, extra_args: &[&str]) -> (String, serde_json::Value, Option<i32>) {
-    let (config, bundle) = (cluster.config_file(1), cluster.dir.join("bundle.tar"));
+    let config = cluster.config_file(1);
+    let bundle = cluster.dir.join("bundle.tar");
     let args = ["doctor", "--json", "--config", path_str(&config), "--bundle", path_str(&bundle)];
     let output = quorate(&[&args, extra_args].concat());
     let archive = String::from_utf8_lossy(&std::fs::read(&bundle).unwrap()).into_owned();
@@ -70,7 +71,8 @@ fn doctor_finds_problems_and_leaks_no_secrets() {
     let log = cluster.dir.join("worst.log");
     std::fs::write(&log, format!("a line\nauth with password=hunter2, secret {secret}\n{key}the end\n")).unwrap();
     let ca = credentials.cert.with_file_name("ca.pem");
-    let (cert, key_file) = (path_str(&credentials.cert), path_str(&credentials.key));
+    let cert = path_str(&credentials.cert);
+    let key_file = path_str(&credentials.key);
     let flags = ["--logs", path_str(&log), "--tls-cert", cert, "--tls-key", key_file, "--tls-ca", path_str(&ca)];
     let (archive, report, _) = doctor(&cluster, &flags);
     assert!(archive.contains("a line\nauth with password=") && archive.contains("\nthe end"), "no log is there");
@@ -95,7 +97,8 @@ fn doctor_finds_problems_and_leaks_no_secrets() {
 #[test]
 fn a_running_node_reloads_its_configuration() {
     let tmp = temp_dir();
-    let (file, data) = (tmp.join("node.toml"), tmp.join("data"));
+    let file = tmp.join("node.toml");
+    let data = tmp.join("data");
     let admin = free_port();
     let write_config_with_admin = |admin: std::net::SocketAddr, extra_config: &str| {
         let base_config =

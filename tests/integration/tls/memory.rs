@@ -9,8 +9,9 @@ fn incomplete_handshakes_and_records_count_towards_the_memory_for_clients() {
     let (mut node, credentials) = new_server(tmp.path(), &authority);
     node.set("memory", "128M").spawn();
     connect(&node, &authority.ca, Some(&credentials), TIMEOUT).unwrap();
-    let (native, admin, config) =
-        (node.address("native"), node.address("admin"), authority.client_config(Some(&credentials)));
+    let native = node.address("native");
+    let admin = node.address("admin");
+    let config = authority.client_config(Some(&credentials));
     // A TLS record with the start of a large handshake message. The client never sends the end of the message.
     let mut record = vec![22, 3, 1, 0x40, 0, 1, 0, 0xff, 0];
     record.resize(5 + 0x4000, 0);

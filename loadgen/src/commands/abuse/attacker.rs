@@ -200,7 +200,8 @@ impl<T: ClientProtocol> Attacker<T> {
             self.stats.refused_connections += 1;
             return self.free_slots.push_back(slot);
         };
-        let (protocol, state) = (T::new(&self.config.settings), State::Dialling);
+        let protocol = T::new(&self.config.settings);
+        let state = State::Dialling;
         self.slots[slot] =
             Some(Connection { protocol, socket, state, sends_handshake, slow_request: Vec::new(), sent_bytes: 0 });
         self.stats.peak_connections = self.stats.peak_connections.max(self.open_count());

@@ -57,7 +57,8 @@ impl Findings {
         for memory in &servers.memory {
             let growth_mb = memory.peak_mb - memory.before_mb;
             if growth_mb > scenario.max_growth_mb {
-                let (pid, limit_mb) = (memory.pid, scenario.max_growth_mb);
+                let pid = memory.pid;
+                let limit_mb = scenario.max_growth_mb;
                 violations.push(format!("process {pid} grew by {growth_mb} MB; the limit is {limit_mb} MB"));
             }
         }
@@ -84,7 +85,9 @@ impl Findings {
 
     /// Formats the findings. `json` is the result of the whole run.
     pub fn to_text(&self, scenario: &Scenario, json: &Value) -> String {
-        let (plan, config, stats) = (&scenario.plan, &scenario.config, &self.stats);
+        let plan = &scenario.plan;
+        let config = &scenario.config;
+        let stats = &self.stats;
         let mut text = format!(
             "{:?}, {:?}: {} attack connections, opened at {}/s; {} x {} well-behaved clients on {} server(s), {} % reads\n",
             plan.target,
@@ -134,7 +137,8 @@ impl Findings {
 
 fn check_slowdown(max_slowdown: f64, phases: &[Stats], phase: usize) -> Option<String> {
     let p99_us = |phase: usize| Some(phases.get(phase)?.combined().latency.value_at_quantile(0.99) as f64 / 1e3);
-    let (baseline_us, current_us) = (p99_us(BASELINE_PHASE)?, p99_us(phase)?);
+    let baseline_us = p99_us(BASELINE_PHASE)?;
+    let current_us = p99_us(phase)?;
     (current_us > baseline_us * max_slowdown)
         .then(|| format!("{}: p99 is {current_us:.0} us, {baseline_us:.0} before", PHASE_NAMES[phase]))
 }

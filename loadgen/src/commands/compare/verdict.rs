@@ -15,13 +15,15 @@ pub struct Ratio {
 
 /// The 0.995 quantile of Student's t distribution.
 fn t_quantile(degrees_of_freedom: usize) -> f64 {
-    let (table, n) = ([63.657, 9.925, 5.841, 4.604, 4.032, 3.707, 3.499, 3.355, 3.250], degrees_of_freedom as f64);
+    let table = [63.657, 9.925, 5.841, 4.604, 4.032, 3.707, 3.499, 3.355, 3.250];
+    let n = degrees_of_freedom as f64;
     table.get(degrees_of_freedom - 1).copied().unwrap_or(2.576 + 4.92 / n + 10.2 / (n * n))
 }
 
 impl Ratio {
     pub fn from_pairs(ratios: &[f64]) -> Ratio {
-        let (logs, count) = (ratios.iter().map(|ratio| ratio.ln()), ratios.len() as f64);
+        let logs = ratios.iter().map(|ratio| ratio.ln());
+        let count = ratios.len() as f64;
         let mean = logs.clone().sum::<f64>() / count;
         let variance = logs.map(|log| (log - mean).powi(2)).sum::<f64>() / (count - 1.0);
         let margin = match ratios.len() {

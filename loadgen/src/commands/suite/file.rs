@@ -95,7 +95,8 @@ impl Workload {
 
 /// The names become directories.
 fn check_names<'a>(kind: &str, names: impl Iterator<Item = &'a String>) -> Result<Vec<&'a String>> {
-    let (names, mut seen) = (Vec::from_iter(names), BTreeSet::new());
+    let names = Vec::from_iter(names);
+    let mut seen = BTreeSet::new();
     ensure!(!names.is_empty(), "the suite has no {kind}");
     for name in &names {
         let is_valid =
@@ -115,7 +116,8 @@ fn position(kind: &str, name: &String, names: &[&String]) -> Result<usize> {
 
 impl Suite {
     pub fn read(path: &Path, overrides: String) -> Result<Suite> {
-        let (mut suite, mut catalogue) = (Suite { overrides, ..read_toml(path)? }, Catalogue::built_in());
+        let mut suite = Suite { overrides, ..read_toml(path)? };
+        let mut catalogue = Catalogue::built_in();
         for table in std::mem::take(&mut suite.system_tables) {
             let system = catalogue.add(table).with_context(|| path.display().to_string())?;
             suite.systems.push(System { program: path.with_file_name("").join(&system.program), ..system });

@@ -22,7 +22,8 @@ impl<T: ClientProtocol> MixedWorkload<T> for CatalogWorkload {
     }
 
     fn send_next(&mut self, pool: &mut ClientPool<T>, client: usize) -> usize {
-        let (name, is_registered) = (format!("load-{client}"), self.is_registered[client]);
+        let name = format!("load-{client}");
+        let is_registered = self.is_registered[client];
         let request = if is_registered {
             ConsulRequest::CatalogDeregister(&name)
         } else {

@@ -39,9 +39,11 @@ impl<T: ClientProtocol> MixedWorkload<T> for EventsWorkload {
     const OP_NAMES: &'static [&'static str] = &["create"];
 
     fn prepare(ctx: &mut JobContext<'_, T>) -> Result<EventsWorkload, RunError> {
-        let (root, run_id) = (ctx.create_root()?, unique_run_id());
+        let root = ctx.create_root()?;
+        let run_id = unique_run_id();
         ctx.call(0, Request::Etcd(EtcdRequest::Grant { lease: run_id, ttl_s: TTL_S }), "grant a lease")?;
-        let (clock, granted_at) = (ctx.clock, ctx.clock.now());
+        let clock = ctx.clock;
+        let granted_at = ctx.clock.now();
         Ok(EventsWorkload {
             root,
             clock,

@@ -172,7 +172,8 @@ impl ClientProtocol for ConsulClient {
     }
 
     fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> Result<usize, DecodeError> {
-        let (mut rest, was_ready) = (input, self.agent.is_ready);
+        let mut rest = input;
+        let was_ready = self.agent.is_ready;
         while let Some(((tag, kind), response)) = self.agent.next_response(&mut rest)? {
             let status = response.status;
             let code = if matches!(status, 200 | 404) { 0 } else { i32::from(status) };
@@ -242,7 +243,8 @@ mod tests {
     /// Returns a client that has finished its handshake, the bytes that it has sent, and its events so far.
     fn connect() -> (ConsulClient, Vec<u8>, Vec<Event>) {
         let mut consul = ConsulClient::new(&ClientSettings::for_test());
-        let (mut out, mut events) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut events = Vec::new();
         consul.handshake(&mut out);
         consul.decode(&response("200 OK", 0, "\"10.0.0.1:8300\""), &mut out, &mut events).expect("valid");
         (consul, out, events)

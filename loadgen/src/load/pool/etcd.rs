@@ -191,7 +191,8 @@ impl ClientProtocol for EtcdClient {
     }
 
     fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> Result<usize, DecodeError> {
-        let (mut rest, was_ready) = (input, self.connection.is_ready);
+        let mut rest = input;
+        let was_ready = self.connection.is_ready;
         while let Some(event) = self.connection.next_event(&mut rest, out)? {
             match event {
                 StreamEvent::Data(stream, bytes) => self.on_data(stream, bytes, out, events)?,
@@ -316,7 +317,10 @@ impl EtcdClient {
     }
 
     fn on_watch_response(&mut self, message: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> DecodeResult<()> {
-        let (mut watch_id, mut is_created, mut is_cancelled, mut event_count) = (0, false, false, 0);
+        let mut watch_id = 0;
+        let mut is_created = false;
+        let mut is_cancelled = false;
+        let mut event_count = 0;
         for (field, value) in fields(message) {
             match (field, value) {
                 (WatchResponse::WATCH_ID, value) => watch_id = value.number(),

@@ -127,7 +127,8 @@ impl ClientProtocol for NativeClient {
     }
 
     fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> Result<usize, DecodeError> {
-        let (mut rest, was_ready) = (input, self.connection.is_ready);
+        let mut rest = input;
+        let was_ready = self.connection.is_ready;
         while let Some((header, body)) = self.connection.next_frame(&mut rest)? {
             let watch = self.watches.get(&header.request_id).copied();
             let tag = watch.map_or(header.request_id as u32, |(tag, _)| tag);
@@ -213,7 +214,9 @@ mod tests {
 
     #[test]
     fn a_lock_is_attached_to_the_lease_and_a_fired_watch_is_cancelled() {
-        let (mut native, mut out, mut events) = (connected_client(), Vec::new(), Vec::new());
+        let mut native = connected_client();
+        let mut out = Vec::new();
+        let mut events = Vec::new();
         native.encode(Request::OpenSession, 1, &mut out);
         let grant_reply = reply(1, 0, &[7u64.to_le_bytes(), 5u64.to_le_bytes()].concat());
         native.decode(&grant_reply, &mut out, &mut events).expect("valid");
@@ -241,7 +244,9 @@ mod tests {
 
     #[test]
     fn failed_cas_returns_the_current_revision() {
-        let (mut native, mut out, mut events) = (connected_client(), Vec::new(), Vec::new());
+        let mut native = connected_client();
+        let mut out = Vec::new();
+        let mut events = Vec::new();
         native.encode(Request::CompareAndSwap { key: "k", revision: 3, is_put: true }, 1, &mut out);
         native.encode(Request::CompareAndSwap { key: "k", revision: 0, is_put: false }, 2, &mut out);
         let responses = [reply(1, 0, &conflict_body(9)), reply(2, flags::SUCCEEDED, &[])];

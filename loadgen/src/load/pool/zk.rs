@@ -86,7 +86,8 @@ impl ClientProtocol for ZkClient {
     }
 
     fn decode(&mut self, input: &[u8], _out: &mut Vec<u8>, events: &mut Vec<Event>) -> Result<usize, DecodeError> {
-        let (mut rest, was_ready) = (input, self.session.is_ready);
+        let mut rest = input;
+        let was_ready = self.session.is_ready;
         while let Some(Reply { xid, err: mut code, body }) = self.session.next_reply(&mut rest)? {
             match xid {
                 XID_PING => {
@@ -201,7 +202,8 @@ mod tests {
     #[test]
     fn decodes_replies_notifications_and_counts() {
         let mut zk = ZkClient::new(&ClientSettings::for_test());
-        let (mut out, mut events) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut events = Vec::new();
         zk.handshake(&mut out);
         let mut input = Vec::new();
         put_i32(&mut input, 37);

@@ -29,7 +29,8 @@ const HISTORY_ENTRIES_PER_MESSAGE: usize = 100;
 
 /// Takes part in the runs of the coordinator at `address`, until that has exited.
 pub fn serve_job(address: &str, credentials: &Credentials) -> Result<()> {
-    let (start, mut has_connected) = (Instant::now(), false);
+    let start = Instant::now();
+    let mut has_connected = false;
     loop {
         match TcpStream::connect(address) {
             Ok(stream) => {
@@ -45,7 +46,8 @@ pub fn serve_job(address: &str, credentials: &Credentials) -> Result<()> {
 
 /// Takes part in one run.
 pub fn serve(link: Link, own_credentials: &Credentials) -> Result<()> {
-    let (mut link, mut history) = (link.greet(), None);
+    let mut link = link.greet();
+    let mut history = None;
     while let Ok(message) = link.receive() {
         match message {
             ParentMessage::ReadClock => {
@@ -78,9 +80,11 @@ pub fn serve(link: Link, own_credentials: &Credentials) -> Result<()> {
 }
 
 fn run_threads(config: &ChildConfig, threads: Range<usize>, history_path: Option<&Path>, link: &mut Link) {
-    let (plan, clock) = (&config.plan, Clock::from_epoch(config.epoch));
+    let plan = &config.plan;
+    let clock = Clock::from_epoch(config.epoch);
     let shared = &SharedState::new(plan.threads + 1, link.has_ended.clone());
-    let (gap_tracker, (sender, seconds)) = (&Arc::new(GapTracker::recording_all_gaps()), channel());
+    let gap_tracker = &Arc::new(GapTracker::recording_all_gaps());
+    let (sender, seconds) = channel();
     let run = RunContext { plan, history_path, clock, gap_tracker, shared };
     let cancelled = || RunError::Local("the coordinator has ended the run".into());
     thread::scope(|scope| {
@@ -102,11 +106,15 @@ fn run_threads(config: &ChildConfig, threads: Range<usize>, history_path: Option
 
 fn measure(run: RunContext<'_>, warmup_start: u64, seconds: &Receiver<SecondReport>, link: &mut Link) {
     let RunContext { plan, clock, gap_tracker, shared, .. } = run;
-    let (start, end) = (warmup_start + plan.warmup * SECOND, warmup_start + (plan.warmup + plan.secs) * SECOND);
+    let start = warmup_start + plan.warmup * SECOND;
+    let end = warmup_start + (plan.warmup + plan.secs) * SECOND;
     gap_tracker.on_write(start);
     shared.warmup_start.store(warmup_start, Ordering::SeqCst);
     shared.finish_step(Ok(()));
-    let (mut cpu_at_start, mut cpu_at_end, mut longest_pause, mut wake_at) = (None, None, 0, start);
+    let mut cpu_at_start = None;
+    let mut cpu_at_end = None;
+    let mut longest_pause = 0;
+    let mut wake_at = start;
     loop {
         let now = clock.now();
         longest_pause = now.min(end).saturating_sub(wake_at.max(start)).max(longest_pause);

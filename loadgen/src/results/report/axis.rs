@@ -57,7 +57,8 @@ impl Axis {
     fn ticks(&self) -> Vec<f64> {
         match self.scale {
             Scale::Log => {
-                let (low, high) = (self.low.log10().round() as i32, self.high.log10().round() as i32);
+                let low = self.low.log10().round() as i32;
+                let high = self.high.log10().round() as i32;
                 (low..=high).map(|power| 10f64.powi(power)).collect()
             }
             Scale::Linear => {
@@ -78,7 +79,8 @@ impl Axis {
         let ticks = if ticks.is_empty() { &numeric_ticks[..] } else { ticks };
         let mut previous_label_end = f64::MIN;
         for (tick, text) in ticks.iter().filter(|(tick, _)| (self.low..=self.high * 1.002).contains(tick)) {
-            let (position, half_width) = (self.position(*tick), text.chars().count() as f64 * CHAR_WIDTH / 2.0);
+            let position = self.position(*tick);
+            let half_width = text.chars().count() as f64 * CHAR_WIDTH / 2.0;
             let _ = writeln!(
                 svg,
                 "<line x1=\"{position:.1}\" x2=\"{position:.1}\" y1=\"{top}\" y2=\"{bottom}\" class=\"grid\"/>"
@@ -96,7 +98,8 @@ impl Axis {
     pub fn draw_band(&self, (top, bottom): (f64, f64), svg: &mut String) {
         let ticks: String =
             self.ticks().iter().map(|tick| format!("M{:.1} {top}V{bottom}", self.position(*tick))).collect();
-        let (start, end) = (self.start, self.end);
+        let start = self.start;
+        let end = self.end;
         let _ = writeln!(svg, "<path d=\"M{start} {top}H{end}M{start} {bottom}H{end}{ticks}\" class=\"grid\"/>");
     }
 

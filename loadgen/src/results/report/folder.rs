@@ -123,7 +123,8 @@ impl ResultsFolder {
         for workload in &folder.series.workloads {
             for system in &folder.series.systems {
                 let relative_path = format!("runs/{}/{system}", workload.name);
-                let (workload, system) = (workload.name.clone(), system.clone());
+                let workload = workload.name.clone();
+                let system = system.clone();
                 let mut cell = Cell { workload, system, runs: Vec::new(), failed_rounds: Vec::new() };
                 for round in list_dir(&path.join(&relative_path)) {
                     let file = format!("{relative_path}/{round}/result.json");

@@ -55,7 +55,8 @@ impl Headlines {
             let folder = folders.iter().find(|folder| folder.path.ends_with(&row.folder));
             let folder =
                 folder.with_context(|| format!("headlines.json names {}, which does not exist", row.folder))?;
-            let (quorate_median, rival_median) = (row.median(folder, true)?, row.median(folder, false)?);
+            let quorate_median = row.median(folder, true)?;
+            let rival_median = row.median(folder, false)?;
             let link = format!("results/{}/README.md#{}", row.folder, row.workload);
             writeln!(text, "| [{}]({link}) | {quorate_median} | {rival_median} | {} |", row.description, row.rival)?;
             machines.insert(describe_hardware(&folder.env));

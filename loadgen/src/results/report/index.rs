@@ -23,7 +23,8 @@ pub fn generate(dir: &Path) -> Result<ReportFiles> {
         paths.into_iter().partition(|path| path.join("series.json").exists());
     let folders = series_paths.iter().map(|path| ResultsFolder::read(path)).collect::<Result<Vec<_>>>()?;
     let headlines = Headlines::read(dir)?;
-    let (mut files, mut intro) = (Vec::new(), String::new());
+    let mut files = Vec::new();
+    let mut intro = String::new();
     for (file, title, svg) in site::readme_charts(&folders) {
         writeln!(intro, "<img src=\"{file}\" alt=\"{}\" align=\"top\">", escape(&title))?;
         files.push((dir.join(file), svg));
@@ -63,7 +64,8 @@ fn overview(intro: &str, folders: &[ResultsFolder]) -> String {
         let name = site::folder_name(&folder.path);
         let _ = writeln!(text, "\n## [{}]({name}/README.md)\n", folder.series.title);
         let run_count: usize = folder.cells.iter().map(|cell| cell.runs.len()).sum();
-        let (command, date) = (&folder.series.command, &folder.series.date);
+        let command = &folder.series.command;
+        let date = &folder.series.date;
         let separator = if date.is_empty() { "" } else { ", " };
         let _ = writeln!(text, "`{command}`, {date}{separator}{run_count} runs.\n\n{}", provenance(folder));
         if !folder.series.claims.is_empty() {

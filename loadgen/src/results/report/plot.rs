@@ -96,7 +96,8 @@ impl Line {
             LineStyle::Faint => "stroke-width=\"1.2\" opacity=\".45\"",
         };
         let coordinates: Vec<String> = points.iter().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
-        let (colour, coordinates) = (self.colour, coordinates.join(" "));
+        let colour = self.colour;
+        let coordinates = coordinates.join(" ");
         let _ = writeln!(svg, "<polyline fill=\"none\" stroke=\"{colour}\" {style} points=\"{coordinates}\"/>");
     }
 

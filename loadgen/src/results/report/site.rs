@@ -33,7 +33,8 @@ struct Section {
 impl Section {
     fn from_folder(folder: &ResultsFolder) -> Section {
         let name = folder_name(&folder.path);
-        let (title, description) = (folder.series.title.clone(), folder.series.description.clone());
+        let title = folder.series.title.clone();
+        let description = folder.series.description.clone();
         Section { figures: runs::figures(folder, &name), name, path: folder.path.clone(), title, description }
     }
 
@@ -73,12 +74,14 @@ pub fn readme_charts(folders: &[ResultsFolder]) -> Vec<(String, String, String)>
 pub fn generate(dir: &Path, out: &Path) -> Result<ReportFiles> {
     let absolute = |path: &Path| path::absolute(path).with_context(|| path.display().to_string());
     if absolute(out)?.starts_with(absolute(dir)?) {
-        let (out, dir) = (out.display(), dir.display());
+        let out = out.display();
+        let dir = dir.display();
         bail!("--site {out} would write into the results in {dir}; name another folder for the site");
     }
     let mut paths = vec![dir.to_path_buf()];
     paths.extend(folder::list_dir(dir).iter().map(|name| dir.join(name)));
-    let (mut sections, mut output) = (Vec::new(), ReportFiles { files: Vec::new(), read_errors: Vec::new() });
+    let mut sections = Vec::new();
+    let mut output = ReportFiles { files: Vec::new(), read_errors: Vec::new() };
     for path in paths {
         if path.join("series.json").exists() {
             let mut folder = ResultsFolder::read(&path)?;

@@ -159,7 +159,8 @@ fn format_table(cells: &[&Cell]) -> String {
         format!("| system | marks | rounds x s |{headings}\n|---|---|---|{}\n", "---:|".repeat(columns.len()));
     for cell in cells {
         let secs = cell.runs.first().and_then(|run| run.metric("plan/secs").or(run.metric("secs")));
-        let (rounds, secs) = (cell.rounds().count(), secs.map_or("-".into(), format_number));
+        let rounds = cell.rounds().count();
+        let secs = secs.map_or("-".into(), format_number);
         let _ = write!(text, "| {} | {} | {rounds} x {secs} |", cell.system, cell_flags(cell));
         for (field, _, divisor) in &columns {
             let values: Vec<f64> = cell.metric_values(field).iter().map(|value| value / divisor).collect();
@@ -259,7 +260,8 @@ pub fn claims_table(folder: &ResultsFolder) -> String {
     let mut text = "| what | wanted | measured (least to greatest) | | marks |\n|---|---|---|---|---|\n".to_string();
     for claim in folder.series.claims.iter().filter(|claim| cells_with_runs(folder, &claim.workload).next().is_some()) {
         let ClaimOutcome { ratio, is_met, flags } = evaluate_claim(folder, claim);
-        let (target, ratio) = (format_target(claim), ratio.map_or("not measured".into(), format_ratio));
+        let target = format_target(claim);
+        let ratio = ratio.map_or("not measured".into(), format_ratio);
         let verdict = is_met.map_or("-", |is_met| if is_met { "reached" } else { "**missed**" });
         let _ = writeln!(text, "| {} | {target} | {ratio} | {verdict} | {flags} |", claim.description);
     }

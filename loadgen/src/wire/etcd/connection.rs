@@ -176,8 +176,8 @@ impl GrpcConnection {
                 out.extend_from_slice(frame.body);
             }
             frame::GOAWAY => {
-                let (code, text) =
-                    (frame.read_u32(4)?, String::from_utf8_lossy(frame.body.get(8..).unwrap_or_default()));
+                let code = frame.read_u32(4)?;
+                let text = String::from_utf8_lossy(frame.body.get(8..).unwrap_or_default());
                 return Err(DecodeError(format!("the server closed the connection with code {code} {text}")));
             }
             frame::WINDOW_UPDATE if frame.stream == 0 => {
@@ -250,7 +250,8 @@ mod tests {
 
     #[test]
     fn messages_wait_until_the_flow_control_window_opens() {
-        let (mut connection, mut out) = (GrpcConnection::new(&SecurityConfig::default(), 0), Vec::new());
+        let mut connection = GrpcConnection::new(&SecurityConfig::default(), 0);
+        let mut out = Vec::new();
         let long_message = vec![b'v'; 40_000];
         connection.call(HeaderField::Put, &long_message, true, &mut out);
         out.clear();
@@ -267,7 +268,8 @@ mod tests {
             rest = &rest[frame::HEADER_BYTES + frame.body.len()..];
             frames.push((frame.stream, frame.kind, frame.flags & frame::END_STREAM != 0));
         }
-        let (header, data) = (frame::HEADERS, frame::DATA);
+        let header = frame::HEADERS;
+        let data = frame::DATA;
         let long_frames = [(3, header, false), (3, data, false), (3, data, false), (3, data, true)];
         assert_eq!(frames, [&long_frames[..], &[(5, header, false), (5, data, true)]].concat());
     }

@@ -72,7 +72,8 @@ fn later_requests_use_indexed_headers() {
 #[test]
 fn response_completes_with_its_revision() {
     let mut etcd = driver();
-    let (mut out, mut completions) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut completions = Vec::new();
     etcd.encode(&Op { kind: OpKind::Write, key: 1, stamp: 9 }, 2, &mut out);
     etcd.encode(&Op { kind: OpKind::Read, key: 1, stamp: 0 }, 1, &mut out);
     let header = [0x08, 1, 0x18, 0x85, 0x01]; // cluster 1, revision 133
@@ -103,7 +104,8 @@ fn wrong_protocol_is_rejected_with_a_reason() {
 fn cas_uses_the_last_seen_revision_and_retries_on_failure() {
     let spec = RequestSpec { records_history: false, seen_revisions: (0..3).map(AtomicU64::new).collect(), ..spec() };
     let mut etcd = connected_driver(spec);
-    let (mut out, mut completions) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut completions = Vec::new();
     etcd.encode(&Op { kind: OpKind::CompareAndSwap, key: 2, stamp: 9 }, 1, &mut out);
     let has_revision =
         |out: &[u8], revision: u8| out.windows(10).any(|part| part == [b"k0000002\x30", &[revision][..]].concat());

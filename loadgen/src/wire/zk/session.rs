@@ -85,7 +85,8 @@ impl Session {
                 let length = frame.len();
                 return Err(DecodeError(format!("a reply of {length} bytes, the header alone has {REPLY_HEADER_LEN}")));
             }
-            let (xid, err) = (i32_at(frame, 0), i32_at(frame, 12));
+            let xid = i32_at(frame, 0);
+            let err = i32_at(frame, 12);
             self.last_zxid = self.last_zxid.max(i64_at(frame, 4));
             match xid {
                 XID_AUTH if err == 0 => self.is_ready = true,

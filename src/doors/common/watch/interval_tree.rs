@@ -201,7 +201,8 @@ impl<T> IntervalTree<T> {
 
     fn remove_node(&mut self, index: u32, target: u32) -> u32 {
         assert_ne!(index, NO_NODE, "a range with a value is in the tree");
-        let (left, right) = (self.nodes[index as usize].left, self.nodes[index as usize].right);
+        let left = self.nodes[index as usize].left;
+        let right = self.nodes[index as usize].right;
         if index == target {
             if right == NO_NODE {
                 return left;
@@ -283,7 +284,8 @@ mod tests {
         }
         // Regression test: an earlier implementation was a treap that drew its priorities from this random generator, so these
         // keys degraded it to a linked list.
-        let (mut rng, mut ranges) = (Rng::new(0), IntervalTree::default());
+        let mut rng = Rng::new(0);
+        let mut ranges = IntervalTree::default();
         let keys = (0..1000).map(|_| rng.next_u64()).chain(0..1000);
         let handles: Vec<Handle> = keys.map(|key| ranges.insert(&key.to_be_bytes(), None, ())).collect();
         assert!(depth(&ranges, ranges.root) <= 15);

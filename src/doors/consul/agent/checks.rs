@@ -42,7 +42,9 @@ impl CheckRegistration<'_> {
     ) -> Result<(), ApiError> {
         let CheckRegistration { id, service, object, definition, format_duration } = self;
         let text = |name| schema::text(object, name).map_err(decode_error);
-        let (name, notes, status) = (text("Name")?, text("Notes")?, text("Status")?);
+        let name = text("Name")?;
+        let notes = text("Notes")?;
+        let status = text("Status")?;
         let definition = definition.registered_by(context.registrant(request).for_host(host));
         let CheckDefinition { kind, interval, timeout, ttl, deregister_after, .. } = definition;
         // A client agent runs its own probes, so the catalog stores no probe settings for its checks.
@@ -51,7 +53,8 @@ impl CheckRegistration<'_> {
             require_supported_kind(kind, request, context, host)?;
         }
         let probe = if is_agent_probe { "" } else { &definition.probe };
-        let (interval, timeout) = (format_duration(interval), format_duration(timeout));
+        let interval = format_duration(interval);
+        let timeout = format_duration(timeout);
         let fields = json!({"Name": name, "Notes": notes, "Type": kind, "Interval": interval, "Timeout": timeout});
         let body = &schema::normalize_value(schema::CHECK, &fields).map_err(decode_error)?;
         let status = if status.is_empty() { "critical" } else { status };
@@ -93,7 +96,8 @@ pub fn check_id(check: &JsonObject) -> Result<&str, String> {
 /// Parses and validates a standalone check, which is registered separately from any service.
 pub fn parse_definition(check: &JsonObject) -> Result<CheckDefinition, ApiError> {
     let text = |name| schema::text(check, name).map_err(decode_error);
-    let (name, status) = (text("Name")?, text("Status")?);
+    let name = text("Name")?;
+    let status = text("Status")?;
     if name.is_empty() {
         return Err(bad_request("Missing check name"));
     }
@@ -107,7 +111,9 @@ pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &m
     let object = decode(&request.body)?;
     let text = |name| schema::text(&object, name).map_err(decode_error);
     // As in Consul, a field of the wrong type is reported before any other error.
-    let (_name, _status, service) = (text("Name")?, text("Status")?, text("ServiceID")?);
+    let _name = text("Name")?;
+    let _status = text("Status")?;
+    let service = text("ServiceID")?;
     let definition = parse_definition(&object)?;
     let host = context.agent_host(request, state)?;
     if !service.is_empty() && state.service(&host.name, service).is_none() {
@@ -166,7 +172,8 @@ fn update_ttl_check(
     output: &str,
 ) -> WriteResult {
     let host = context.agent_host(request, state)?;
-    let (old_check, output) = (find_check(request, &host, state)?, truncate_output(output));
+    let old_check = find_check(request, &host, state)?;
+    let output = truncate_output(output);
     // A timer reset is not logged, so the realm never checks its permission. The handler must do so.
     require_write(&old_check, context, &host, state)?;
     // A client agent may update checks without a TTL, to report the results of its probes.
@@ -196,7 +203,8 @@ pub fn set_status(request: &Request, context: &Context<'_>, state: &State, ops: 
 pub fn update(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let object = decode(&request.body)?;
     let text = |name| schema::text(&object, name).map_err(decode_error);
-    let (status, output) = (text("Status")?, text("Output")?);
+    let status = text("Status")?;
+    let output = text("Output")?;
     if !is_valid_status(status) {
         return Err(bad_request(format!("Invalid check status: '{status}'")));
     }

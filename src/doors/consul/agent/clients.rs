@@ -34,7 +34,8 @@ pub fn server_info(_: &Request, context: &Context<'_>, reply: &mut Reply) -> Rea
 pub fn heartbeat(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let object = decode(&request.body)?;
     let text = |name| schema::text(&object, name).map_err(decode_error);
-    let (name, client_ip) = (text("Node")?, request.client_ip().to_canonical().to_string());
+    let name = text("Node")?;
+    let client_ip = request.client_ip().to_canonical().to_string();
     // A timer reset is not logged, so the realm never checks its permission. The handler must do so.
     context.require(Resource::Node, Access::ToWrite, state.stored_name(name))?;
     if state.server_timer(name).is_some() {

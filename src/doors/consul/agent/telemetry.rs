@@ -42,7 +42,8 @@ pub fn host_info(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadR
             })
         })
         .collect();
-    let (os_release, uptime) = (read_file(context, "/etc/os-release"), read_file(context, "/proc/uptime"));
+    let os_release = read_file(context, "/etc/os-release");
+    let uptime = read_file(context, "/proc/uptime");
     let uptime_s = uptime.split('.').next().and_then(|seconds| seconds.parse().ok()).unwrap_or(0u64);
     let now_ms = context.wall_ms();
     let info = json!({

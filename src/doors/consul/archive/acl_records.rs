@@ -30,7 +30,8 @@ pub fn acl_kind(record_type: u8) -> Option<AclKind> {
 
 /// Encodes Unix milliseconds in Go's binary time format: a version byte, seconds, nanoseconds and the marker for UTC.
 fn encode_go_time(ms: u64) -> Vec<u8> {
-    let (seconds, nanos) = (GO_EPOCH_OFFSET_S + ms / 1000, (ms % 1000 * 1_000_000) as u32);
+    let seconds = GO_EPOCH_OFFSET_S + ms / 1000;
+    let nanos = (ms % 1000 * 1_000_000) as u32;
     [&[1][..], &seconds.to_be_bytes(), &nanos.to_be_bytes(), &[0xff, 0xff]].concat()
 }
 
@@ -79,7 +80,8 @@ pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops)
         let items = object[name].as_array().into_iter().flatten();
         items.filter_map(|link| parse_uuid(string_field(link, "ID"))).flatten().collect()
     };
-    let (policies, roles) = (collect_linked_ids("Policies"), collect_linked_ids("Roles"));
+    let policies = collect_linked_ids("Policies");
+    let roles = collect_linked_ids("Roles");
     let (schema, name, rules) = match kind {
         AclKind::Policy if !acl::applies_in(fields, datacenter).ok()? => (schema::POLICY, text("Name"), Ok(Vec::new())),
         AclKind::Policy => (schema::POLICY, text("Name"), compile(text("Rules"))),
@@ -92,7 +94,8 @@ pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops)
         AclKind::AuthMethod | AclKind::BindingRule => schema::normalize(schema, fields),
         _ => hashed_body(schema, &object, &[&policies, &roles]),
     };
-    let (rules, body) = (&rules.ok()?, &body.ok()?);
+    let rules = &rules.ok()?;
+    let body = &body.ok()?;
     let expires_ms = decode_go_time(value.get("ExpirationTime").as_bytes()).unwrap_or(0);
     ops.push(&Op::SetIndexes(number_field(&object, "CreateIndex"), number_field(&object, "ModifyIndex")));
     let grant = Grant { name, rules, policies: &policies, roles: &roles, expires_ms, body, ..Grant::default() };

@@ -147,7 +147,8 @@ impl Importer {
         let read_number = |name| value.get(name).as_u64();
         let holder = std::str::from_utf8(value.get("Session").as_bytes()).ok().and_then(parse_uuid);
         let session = holder.filter(|_| self.with_sessions);
-        let (flags, lock_index) = (read_number("Flags"), read_number("LockIndex"));
+        let flags = read_number("Flags");
+        let lock_index = read_number("LockIndex");
         self.set_indexes(read_number("CreateIndex"), read_number("ModifyIndex"));
         // A locked key is restored with `Verb::Lock`, which increments `LockIndex`. Subtract one to compensate.
         let lock_index = lock_index - u64::from(session.is_some() && lock_index > 0);
@@ -194,7 +195,8 @@ impl Importer {
         let is_server = self.server_names.iter().any(|name| name.eq_ignore_ascii_case(string_field(&value, "Node")));
         let nested_field = ["Service", "Check"].into_iter().find(|name| value[*name].is_object()).unwrap_or("");
         let record = if nested_field.is_empty() { &value } else { &value[nested_field] };
-        let (create, modify) = (number_field(record, "CreateIndex"), number_field(record, "ModifyIndex"));
+        let create = number_field(record, "CreateIndex");
+        let modify = number_field(record, "ModifyIndex");
         let is_server_record = match nested_field {
             "Service" => string_field(record, "ID") == SERVER_SERVICE,
             "Check" => is_server && self.has_registered_servers && string_field(record, "CheckID") == SERF_CHECK_ID,

@@ -116,7 +116,8 @@ impl ArchiveCursor {
     }
 
     fn put_records(&mut self, state: &State, out: &mut Vec<u8>) -> bool {
-        let (mut remaining_records, start) = (RECORDS_PER_TURN, out.len());
+        let mut remaining_records = RECORDS_PER_TURN;
+        let start = out.len();
         while let Some(table) = TABLES.get(self.table_index) {
             for (key, record) in state.table(*table).ascend(Bound::Included(&self.next_key)) {
                 if remaining_records == 0 || out.len() - start >= BYTES_PER_TURN {

@@ -45,7 +45,8 @@ impl Question {
         let (Ok(question), Some((size, edns_record))) = (message.sole_question(), parse_edns(&message)) else {
             return Err(InvalidQuery::Respond(error_header(head, Rcode::FORMERR)));
         };
-        let (rtype, class) = (question.qtype(), question.qclass());
+        let rtype = question.qtype();
+        let class = question.qclass();
         let name: Name<Vec<u8>> = question.qname().to_name();
         let lookup = match header.opcode() {
             Opcode::QUERY if class != Class::IN && class != Class::ANY => Lookup::Rejected(Rcode::REFUSED),

@@ -123,7 +123,8 @@ impl Resolver {
     /// The healthy instances of a service.
     fn instances(&mut self, name: &str, state: &State, config: &Config, now: Nanos) -> &[Instance] {
         get_or_build(&mut self.services, name, now, state.service_index(name), || {
-            let (mut scan_count, mut last_host) = (0, Host::default());
+            let mut scan_count = 0;
+            let mut last_host = Host::default();
             let records = state.instances(name).inspect(|_| scan_count += 1);
             let mut health_reader = HealthReader::default();
             let build = |(node, service): (Node<'_>, Service<'_>)| {
@@ -151,7 +152,8 @@ impl Resolver {
             [state.service_index(prepared_query.service()), state.topic_index(Topic::Queries), coordinates_index];
         let change_index = change_index.into_iter().fold(0, u64::max);
         let instances = get_or_build(&mut self.queries, name, now, change_index, || {
-            let (mut scan_count, mut last_host) = (0, Host::default());
+            let mut scan_count = 0;
+            let mut last_host = Host::default();
             let instances = state.instances(prepared_query.service()).inspect(|_| scan_count += 1);
             let mut query_reader = prepared_query.health_reader();
             let matches =
@@ -177,7 +179,8 @@ impl Resolver {
     fn reverse_lookup(&mut self, address: &str, state: &State, now: Nanos) -> Option<&(String, String)> {
         let change_index = state.topic_index(Topic::Services);
         if !self.by_address.is_valid(now, change_index) {
-            let (mut by_address, mut scan_count) = (BTreeMap::new(), 0);
+            let mut by_address = BTreeMap::new();
+            let mut scan_count = 0;
             for (node, service) in state.services() {
                 scan_count += 1;
                 if let Some(Value::String(service_address)) = parse_fields(service.body).remove("Address") {

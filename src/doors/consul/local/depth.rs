@@ -8,7 +8,9 @@ const PARSER_DEPTH_MAX: usize = 120;
 
 /// Pairs each byte with its nesting depth.
 fn with_depths(json: &[u8]) -> impl Iterator<Item = (u8, usize)> {
-    let (mut depth, mut in_string, mut is_escaped) = (0_usize, false, false);
+    let mut depth = 0_usize;
+    let mut in_string = false;
+    let mut is_escaped = false;
     json.iter().map(move |&byte| {
         let previous_depth = depth;
         match byte {
@@ -33,7 +35,8 @@ pub fn check_depth(registration: &[u8]) -> Result<(), ApiError> {
 /// Replaces values that are nested too deeply for the parser with `null`. The catalog and state files written by release 0.3.0
 /// may contain such values.
 pub fn without_deep_values(json: &[u8]) -> Vec<u8> {
-    let (mut out, mut previous_depth) = (Vec::with_capacity(json.len()), 0);
+    let mut out = Vec::with_capacity(json.len());
+    let mut previous_depth = 0;
     for (byte, depth) in with_depths(json) {
         if depth <= PARSER_DEPTH_MAX {
             out.push(byte);

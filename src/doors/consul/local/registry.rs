@@ -192,7 +192,8 @@ impl Registry {
             });
             if tracker.next_probe_at <= now && tracker.in_flight.is_none() {
                 self.probe_count += 1;
-                let (number, on_done) = (self.probe_count, on_done.clone());
+                let number = self.probe_count;
+                let on_done = on_done.clone();
                 let policy = AddressPolicy { allows_all: true, ..AddressPolicy::default() };
                 let on_done = move |status, output| on_done(number, status, output);
                 probes.extend(tracker.start(&self.probe_slots, now, number, policy, on_done));
@@ -240,7 +241,8 @@ impl Registry {
     /// Compares the registry with the servers' responses to `/v1/agent/services` and `/v1/agent/checks`, and returns the calls
     /// that make the catalog match the registry. Consul calls this process anti-entropy.
     pub fn reconcile(&mut self, node: &str, services: &Value, checks: &Value) -> Vec<Call> {
-        let (services, checks) = (index_by_id(services), index_by_id(checks));
+        let services = index_by_id(services);
+        let checks = index_by_id(checks);
         // Do not re-register a service that the servers removed because of `DeregisterCriticalServiceAfter`.
         let has_expired = |check: &&Entry| {
             check.is_critical
@@ -320,8 +322,8 @@ mod tests {
     #[test]
     fn the_catalog_is_repaired_only_where_it_differs() {
         let mut registry = registry_with(r#"{"Name":"Web","Check":{"TTL":"5s"}}"#);
-        let (web_services, web_checks) =
-            (json!({"Web": {"Port": 1}}), json!({"service:Web": {"Status": "passing"}, "_node_maintenance": {}}));
+        let web_services = json!({"Web": {"Port": 1}});
+        let web_checks = json!({"service:Web": {"Status": "passing"}, "_node_maintenance": {}});
         assert_eq!(registry.reconcile("n", &web_services, &web_checks), []);
         for (services, checks) in
             [(&json!({"Web": {"Port": 2}}), &web_checks), (&web_services, &json!({})), (&json!({}), &json!({}))]

@@ -68,8 +68,8 @@ impl Url {
         if target.starts_with("//") {
             return Url::parse(&format!("{}:{target}", if self.is_tls { "https" } else { "http" }));
         }
-        let (base_path, (path, query)) =
-            (self.path.split('?').next()?, target.split_at(target.find('?').unwrap_or(target.len())));
+        let base_path = self.path.split('?').next()?;
+        let (path, query) = target.split_at(target.find('?').unwrap_or(target.len()));
         let path = match path {
             "" => base_path.into(),
             _ if path.starts_with('/') => remove_dot_segments(path),

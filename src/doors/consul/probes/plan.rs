@@ -76,10 +76,12 @@ impl ProbePlan {
         let read_flag = |name| object.get(name).is_some_and(|value| *value == true);
         let read_duration = |name| parse_duration(object.get(name).unwrap_or(&Value::Null)).unwrap_or_default();
         let read_number = |name| object.get(name).and_then(Value::as_u64).unwrap_or(0);
-        let (kind, is_local) = (read_text("Kind"), read_flag("Local"));
+        let kind = read_text("Kind");
+        let is_local = read_flag("Local");
         let host_override =
             |host: &str| (is_localhost(host) && !(is_local && is_local_node)).then(|| address.to_owned());
-        let (server_name, skip_verify) = (read_text("TLSServerName"), read_flag("TLSSkipVerify"));
+        let server_name = read_text("TLSServerName");
+        let skip_verify = read_flag("TLSSkipVerify");
         let target = match &kind[..] {
             "http" | "tcp" | "udp" | "grpc" | "h2ping" => read_text(&kind.to_ascii_uppercase()),
             "host" => format!("{address}:{HOST_PORT}"),

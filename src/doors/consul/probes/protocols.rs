@@ -26,7 +26,8 @@ pub struct Protocol {
 
 impl Protocol {
     pub fn new_exchange(&self) -> Box<dyn ProbeProtocol> {
-        let (destination, target) = (self.destination.clone(), self.target.clone());
+        let destination = self.destination.clone();
+        let target = self.target.clone();
         match &self.kind[..] {
             "http" => Box::new(self.http.clone()),
             "grpc" => Box::new(GrpcHealth { destination, target, client: GrpcClient::default(), received_bytes: 0 }),
@@ -119,7 +120,8 @@ impl ProbeProtocol for GrpcHealth {
             Event::Connected => {
                 let (address, service) = self.target.split_once('/').unwrap_or((&self.target, ""));
                 self.client.authority = address.into();
-                let (mut out, request) = (self.client.connect(), HealthCheckRequest { service: service.into() });
+                let mut out = self.client.connect();
+                let request = HealthCheckRequest { service: service.into() };
                 self.client.call(&mut out, rpc::HEALTH_CHECK.path, &request.encode_to_vec());
                 Step::Send(out)
             }

@@ -177,7 +177,8 @@ impl Session {
             }
             Err(error) => return self.reject(cx, &error),
         };
-        let (mut reply, mut ops) = (Reply::default(), Ops::new(new_id, context.caller));
+        let mut reply = Reply::default();
+        let mut ops = Ops::new(new_id, context.caller);
         match (action, state) {
             (Action::Local(handler), _) => {
                 let result = handler(&request, &context, &mut reply);
@@ -342,7 +343,8 @@ impl Session {
             let now = cx.now;
             let (out, cluster_view) = cx.out_and_cluster_view();
             let status = NodeStatus { cluster_view, now, acl_mode: edge.config.acl_mode };
-            let (start, is_first) = (out.len(), encoding.is_none());
+            let start = out.len();
+            let is_first = encoding.is_none();
             reply.write_part(request, status, encoding, is_last, &mut edge.compressor, out);
             if is_first {
                 self.should_close |= request.is_http10; // HTTP/1.0 has no chunks: closing the connection ends the body.

@@ -36,7 +36,9 @@ impl Session {
             cx.write(&catalog_header(kind), 0, |out| write_payload(out));
             Some(StopReason::SessionBusy)
         };
-        let (id, slice_index, input_len) = (restore.id, restore.slice_count, rest.len());
+        let id = restore.id;
+        let slice_index = restore.slice_count;
+        let input_len = rest.len();
         let step = restore.next_step(rest);
         restore.consumed_bytes += input_len - rest.len();
         let stop = match step {

@@ -45,11 +45,15 @@ pub struct RangeOptions {
 
 /// Parses and validates a request. Returns its key, range end and options.
 pub fn parse(message: &[u8]) -> RpcResult<(&[u8], &[u8], RangeOptions)> {
-    let (mut key, mut end, mut options) = (&[][..], &[][..], RangeOptions::default());
-    let (mut sort_order, mut sort_target) = (0, 0);
+    let mut key = &[][..];
+    let mut end = &[][..];
+    let mut options = RangeOptions::default();
+    let mut sort_order = 0;
+    let mut sort_target = 0;
     let mut reader = fields(message);
     for (number, value) in &mut reader {
-        let (is_set, integer) = (value.number() != 0, value.number() as i64);
+        let is_set = value.number() != 0;
+        let integer = value.number() as i64;
         match number {
             RangeRequest::KEY => key = value.bytes(),
             RangeRequest::RANGE_END => end = value.bytes(),
@@ -129,7 +133,9 @@ impl RangeOptions {
     pub fn to_txn_step(self, key: &[u8], end: &[u8]) -> ops::Range {
         let revision = self.revision as u64;
         let RangeParams { limit, flags, min_mod, max_mod, min_create, max_create, .. } = self.range_params();
-        let (key, end, sort) = (key.to_vec(), end.to_vec(), ops::Sort::Key);
+        let key = key.to_vec();
+        let end = end.to_vec();
+        let sort = ops::Sort::Key;
         ops::Range { key, end, revision, limit, flags, sort, min_mod, max_mod, min_create, max_create }
     }
 

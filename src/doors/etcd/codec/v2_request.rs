@@ -46,7 +46,8 @@ impl KeyRequest {
 
 /// Decodes percent escapes. In a form, `+` also stands for a space.
 fn percent_decode(text: &[u8], is_form: bool) -> Result<Vec<u8>, V2Error> {
-    let (mut out, mut rest) = (Vec::with_capacity(text.len()), text);
+    let mut out = Vec::with_capacity(text.len());
+    let mut rest = text;
     while let Some((&byte, tail)) = rest.split_first() {
         rest = tail;
         out.push(match byte {
@@ -95,7 +96,8 @@ impl Form {
         let pairs = parts.into_iter().flat_map(|part| part.split(|byte| *byte == b'&'));
         for pair in pairs.filter(|pair| !pair.is_empty()) {
             let end = pair.iter().position(|byte| *byte == b'=').unwrap_or(pair.len());
-            let (name, value) = (&pair[..end], pair.get(end + 1..).unwrap_or_default());
+            let name = &pair[..end];
+            let value = pair.get(end + 1..).unwrap_or_default();
             params.push((percent_decode(name, true)?, percent_decode(value, true)?));
         }
         Ok(Form(params))
@@ -140,8 +142,10 @@ pub fn parse(verb: &str, path: &str, query: &str, body: &[u8]) -> Result<KeyRequ
     let wait_index = form.get_u64("waitIndex", code::INDEX_NAN)?;
     let is_recursive = form.is_true("recursive")?;
     form.is_true("sorted")?; // This parameter is only validated, because results are always sorted.
-    let (is_wait, is_dir) = (form.is_true("wait")?, form.is_true("dir")?);
-    let (is_quorum_read, is_stream) = (form.is_true("quorum")?, form.is_true("stream")?);
+    let is_wait = form.is_true("wait")?;
+    let is_dir = form.is_true("dir")?;
+    let is_quorum_read = form.is_true("quorum")?;
+    let is_stream = form.is_true("stream")?;
     if is_wait && verb != "GET" {
         return Err(V2Error::new(code::INVALID_FIELD, "\"wait\" can only be used with GET requests"));
     }
@@ -152,7 +156,8 @@ pub fn parse(verb: &str, path: &str, query: &str, body: &[u8]) -> Result<KeyRequ
     let omits_node = form.is_true("noValueOnSuccess")?;
     let has_ttl = form.get("ttl").is_some_and(|ttl| !ttl.is_empty());
     let ttl_s = if has_ttl { Some(form.get_u64("ttl", code::TTL_NAN)?) } else { None };
-    let (prev_exist, is_refresh) = (form.get_bool("prevExist")?, form.is_true("refresh")?);
+    let prev_exist = form.get_bool("prevExist")?;
+    let is_refresh = form.is_true("refresh")?;
     let value = form.get("value").unwrap_or_default();
     if is_refresh && !value.is_empty() {
         return Err(V2Error::new(code::REFRESH_VALUE, "A value was provided on a refresh"));

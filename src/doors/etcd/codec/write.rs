@@ -84,7 +84,9 @@ pub fn parse_guarded(message: &[u8]) -> Option<GuardedPut<'_>> {
     }
     let (RequestOp::PUT, put) = parse_oneof(then?)? else { return None };
     let put = parse_put(put).ok()?;
-    let (mut compare_key, mut target, mut revision) = (&[][..], 0, 0);
+    let mut compare_key = &[][..];
+    let mut target = 0;
+    let mut revision = 0;
     let mut compare_fields = fields(compare?);
     for (number, value) in &mut compare_fields {
         match number {
@@ -170,7 +172,10 @@ fn parse_step(op: &[u8], ops_max: usize, nodes: &mut Vec<Node>, step_count: &mut
 }
 
 fn parse_compare(message: &[u8]) -> RpcResult<Compare> {
-    let (mut key, mut end, mut result, mut target) = (&[][..], &[][..], 0, 0);
+    let mut key = &[][..];
+    let mut end = &[][..];
+    let mut result = 0;
+    let mut target = 0;
     let mut operand = (0, Value::Varint(0));
     let mut reader = fields(message);
     for (number, value) in &mut reader {
@@ -242,7 +247,8 @@ pub fn encode_command(op_field: u64, message: &[u8]) -> RpcResult<Vec<u8>> {
 }
 
 pub fn parse_grant(message: &[u8]) -> RpcResult<Grant> {
-    let (mut ttl_s, mut lease) = (0, 0);
+    let mut ttl_s = 0;
+    let mut lease = 0;
     let mut reader = fields(message);
     for (number, value) in &mut reader {
         match number {
@@ -276,7 +282,8 @@ pub fn write_delete_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
 pub fn write_txn_response(out: &mut Vec<u8>, request: &[u8], reply: &Reply<'_>) {
     let succeeded = reply.flags & reply_flag::SUCCEEDED != 0;
     put_number(out, TxnResponse::SUCCEEDED, u64::from(succeeded));
-    let (branch, mut rest) = (if succeeded { TxnRequest::SUCCESS } else { TxnRequest::FAILURE }, reply.body);
+    let branch = if succeeded { TxnRequest::SUCCESS } else { TxnRequest::FAILURE };
+    let mut rest = reply.body;
     for op in repeated_field(request, branch) {
         let Some((op_field, request)) = parse_oneof(op) else { continue };
         let Some(step) = Reply::decode(&mut rest) else { return };
@@ -384,7 +391,8 @@ mod tests {
 
     #[test]
     fn a_guarded_put_equals_its_transaction() {
-        let (mut rng, mut guarded_count) = (Rng::new(8), 0);
+        let mut rng = Rng::new(8);
+        let mut guarded_count = 0;
         for _ in 0..20_000 {
             let message = random_txn(&mut rng);
             let Some(guarded_put) = parse_guarded(&message) else { continue };
@@ -393,7 +401,8 @@ mod tests {
             guarded_count += 1;
 
             // The encoders for guarded puts and for general transactions must produce the same response, for either branch.
-            let (mut body, has_succeeded) = (Vec::new(), rng.chance(0.5));
+            let mut body = Vec::new();
+            let has_succeeded = rng.chance(0.5);
             let mut record = vec![0; RECORD_HEADER_BYTES];
             record.extend_from_slice(b"k");
             record[32] = 1;

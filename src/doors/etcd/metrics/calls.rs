@@ -174,7 +174,8 @@ fn write_probes(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
             write_total("etcd_server_health_failures", "Requests for /health that failed.", fail_count);
             continue;
         }
-        let (labels, help) = ([("name", check), ("type", endpoint)], "1 if the check passed last.");
+        let labels = [("name", check), ("type", endpoint)];
+        let help = "1 if the check passed last.";
         writer.unprefixed(Kind::Gauge, "etcd_server_healthcheck", help, &labels, u8::from(has_last_check_passed));
         for (status, count) in [("success", pass_count), ("error", fail_count)] {
             let labels = [("name", check), ("status", status), ("type", endpoint)];

@@ -61,7 +61,8 @@ impl Scrape {
 
     /// Writes the node's gauges.
     pub fn write(&self, writer: &mut MetricsWriter) {
-        let (member, minor_version) = (format!("{:x}", self.header.member), cluster_version());
+        let member = format!("{:x}", self.header.member);
+        let minor_version = cluster_version();
         let minor_version = minor_version.strip_suffix(".0").unwrap_or(&minor_version);
         for (name, help, label) in [
             ("etcd_server_id", "The id of this member.", ("server_id", &member[..])),
@@ -130,7 +131,8 @@ pub fn write_node(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrap
         let durations = Buckets::aggregate(std::iter::once(&*node.checkpoints));
         writer.cumulative_histogram(name, "Time that a checkpoint takes, beside the writes.", &[], durations);
     }
-    let (totals, apply_latency) = ((node.totals)(), node.apply_latency.read());
+    let totals = (node.totals)();
+    let apply_latency = node.apply_latency.read();
     let slow_apply_count = apply_latency.len() - apply_latency.count_between(0, 100_000_000);
     let is_receiving_state = totals.is_receiving_state.into();
     for (kind, name, help, value) in [
@@ -162,7 +164,8 @@ fn write_peer(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrape, i
     }
     let traffic = &node.traffic[usize::from(id.0)];
     let round_trips = Buckets::aggregate(std::iter::once(&node.round_trips[usize::from(id.0)]));
-    let (to_label, from_label) = ([("To", &*peer_id)], [("From", &*peer_id)]);
+    let to_label = [("To", &*peer_id)];
+    let from_label = [("From", &*peer_id)];
     let help = "Round-trip time from the leader to a member.";
     writer.cumulative_histogram("etcd_network_peer_round_trip_time_seconds", help, &to_label, round_trips);
     for (kind, name, help, labels, value) in [

@@ -158,7 +158,8 @@ impl Session {
     }
 
     pub(crate) fn submit_job(&mut self, door: &mut Etcd, cx: &Cx<'_>, stream: u32, job: Job) -> RpcResult {
-        let (address, caller) = (self.remote_ip, Caller { edge_index: door.edge_index, conn: cx.conn, stream });
+        let address = self.remote_ip;
+        let caller = Caller { edge_index: door.edge_index, conn: cx.conn, stream };
         let Some(call) = self.call(stream) else { return Ok(()) };
         if door.passwords.submit(address, caller, call.job.insert(job.into())) {
             Ok(())
@@ -173,7 +174,8 @@ impl Session {
             return;
         }
         let Some(call) = self.call(stream) else { return };
-        let (method, user) = (call.method, call.user);
+        let method = call.method;
+        let user = call.user;
         let (Ok((name, _)), Some(hash)) = (parse_credentials(&call.message), result) else {
             return self.reject(cx, stream, &Status::AuthFailed.into());
         };

@@ -330,7 +330,8 @@ impl Session {
             self.set_alarm(cx);
             return Ok(());
         }
-        let (method, message) = (call.method, std::mem::take(&mut call.message));
+        let method = call.method;
+        let message = std::mem::take(&mut call.message);
         let scan_phase = match method {
             Method::Hash | Method::HashKv => {
                 let revision = if method == Method::Hash { 0 } else { decode::<HashKvRequest>(&message)?.revision };
@@ -433,7 +434,8 @@ impl Session {
             read(cx, Consistency::Local, u64::from(stream), Query::Leases { after: u64::from_le_bytes(*last_lease) });
             return Ok(());
         }
-        let (header, leases_bytes) = (Header::new(cx.cluster_view()), std::mem::take(&mut call.message));
+        let header = Header::new(cx.cluster_view());
+        let leases_bytes = std::mem::take(&mut call.message);
         self.respond(cx, stream, |out| {
             header.put(out, reply.revision);
             out.extend_from_slice(&leases_bytes);

@@ -84,7 +84,9 @@ impl Session {
 
     /// Runs one step of the `Measure` pass, which computes the length of the response. Returns true when the call has ended.
     fn measure(&mut self, cx: &mut Cx<'_>, stream: u32, scan: &mut RangeScan) -> bool {
-        let (options, mut length, mut scratch) = (scan.options, 0, Vec::new());
+        let options = scan.options;
+        let mut length = 0;
+        let mut scratch = Vec::new();
         // If the records have been sorted, the sort has already measured them.
         let is_last = !options.is_key_order()
             || scan.scan_part(quorate_base::work::TURN_BUDGET, |record| {
@@ -98,7 +100,8 @@ impl Session {
         if !is_last {
             return false;
         }
-        let (mut head, mut tail) = (Vec::new(), Vec::new());
+        let mut head = Vec::new();
+        let mut tail = Vec::new();
         Header::new(cx.cluster_view()).put(&mut head, scan.revision);
         scan.put_tail(&mut tail);
         let length = (head.len() + tail.len()) as u64 + scan.encoded_len;

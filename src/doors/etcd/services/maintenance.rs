@@ -119,7 +119,8 @@ impl Session {
     fn send_chunks(&mut self, cx: &mut Cx<'_>, stream: u32, export: &mut SnapshotExport, bytes: &[u8]) {
         for chunk in bytes.chunks(CHUNK_SIZE) {
             export.remaining_bytes = export.remaining_bytes.saturating_sub(chunk.len() as u64);
-            let (remaining_bytes, version) = (export.remaining_bytes, export.storage_version.clone());
+            let remaining_bytes = export.remaining_bytes;
+            let version = export.storage_version.clone();
             let response = SnapshotResponse { header: None, remaining_bytes, blob: chunk.into(), version };
             self.send_message(cx, stream, |out| put_fields(out, &response));
         }

@@ -110,7 +110,8 @@ fn keeps_majority(
     let is_healthy = |node: &NodeId| {
         *node == cluster_view.node_id || link_uptime(*node).is_some_and(|uptime| uptime >= HEALTH_INTERVAL)
     };
-    let (voter_count, healthy_count) = (voters().count(), voters().filter(is_healthy).count());
+    let voter_count = voters().count();
+    let healthy_count = voters().filter(is_healthy).count();
     match change {
         MemberChange::Add { .. } => voter_count == 1 || 2 * healthy_count > voter_count + 1,
         MemberChange::Remove { node } if voters().any(|voter| voter == *node) => {

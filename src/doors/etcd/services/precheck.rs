@@ -122,7 +122,8 @@ impl Session {
         let can_skip = self.can_skip_precheck(cx);
         let Some(call) = self.call(stream) else { return Ok(()) };
         if let Phase::Authorizing { is_compressed } = call.phase {
-            let (method, message) = (call.method, std::mem::take(&mut call.message));
+            let method = call.method;
+            let message = std::mem::take(&mut call.message);
             if !is_compressed {
                 return self.execute(door, cx, Request { stream, method, message: &message });
             }

@@ -24,7 +24,8 @@ pub fn propose_storage_policy(cx: &mut Cx<'_>, policy: StoragePolicy) {
 }
 
 pub fn propose_maintenance(cx: &mut Cx<'_>, user: u32, token: u64, op: &MaintenanceOp) {
-    let (header, payload) = (WriteHeader { principal: user, ..kv_command(ops::MAINTAIN) }, op.encode());
+    let header = WriteHeader { principal: user, ..kv_command(ops::MAINTAIN) };
+    let payload = op.encode();
     cx.write(&header, token, |out| out.extend_from_slice(&payload));
 }
 

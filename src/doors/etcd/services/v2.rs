@@ -32,7 +32,8 @@ impl Session {
     /// Executes a complete v2 request.
     pub(crate) fn execute_v2(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, body: &[u8]) {
         let Some(V2Request { method, target, .. }) = self.v2_request(stream) else { return };
-        let (method, target) = (std::mem::take(method), std::mem::take(target));
+        let method = std::mem::take(method);
+        let target = std::mem::take(target);
         let (path, query) = target.split_once('?').unwrap_or((&target, ""));
         let path = path.trim_end_matches('/');
         let key = path.strip_prefix("/v2/keys").filter(|key| key.is_empty() || key.starts_with('/'));
@@ -71,7 +72,8 @@ impl Session {
     /// Handles the paths outside `/v2/keys`.
     fn execute_v2_info(&mut self, door: &Etcd, cx: &mut Cx<'_>, stream: u32, path: &str) {
         let cluster_view = cx.cluster_view();
-        let (local_id, leader) = (cluster_view.node_id, cluster_view.leader);
+        let local_id = cluster_view.node_id;
+        let leader = cluster_view.leader;
         let token = TOKEN_V2_API | u64::from(stream);
         match path {
             "/v2/machines" | "/v2/members" | "/v2/members/leader" => {
@@ -219,7 +221,8 @@ impl Session {
 
 /// The headers of a response to a key request.
 fn index_headers(cx: &Cx<'_>, index: u64) -> Vec<ExtraHeader> {
-    let (applied_index, term) = (cx.applied().0, cx.cluster_view().epoch.0);
+    let applied_index = cx.applied().0;
+    let term = cx.cluster_view().epoch.0;
     let index_fields = [("X-Etcd-Index", index), ("X-Raft-Index", applied_index), ("X-Raft-Term", term)];
     index_fields.into_iter().map(|(name, number)| (name, number.to_string())).chain([cluster_header(cx)]).collect()
 }

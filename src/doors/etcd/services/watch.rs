@@ -265,7 +265,9 @@ impl Session {
     ) {
         let Some(watch) = self.conn().watches.by_number.get_mut(&watch_number) else { return };
         watch.is_idle = false;
-        let (stream, id, fragment) = (watch.stream, watch.id, watch.fragment);
+        let stream = watch.stream;
+        let id = watch.id;
+        let fragment = watch.fragment;
         if watch.is_internal {
             return self.on_internal_events(cx, stream, events);
         }
@@ -355,7 +357,8 @@ impl Watcher for Session {
         if watch.is_internal {
             return;
         }
-        let (stream, id) = (watch.stream, watch.id);
+        let stream = watch.stream;
+        let id = watch.id;
         self.send_watch_response(cx, stream, current_revision.unwrap_or(0), id, |out| {
             put_number(out, WatchResponse::CREATED, 1)
         });

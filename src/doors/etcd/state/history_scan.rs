@@ -185,7 +185,8 @@ impl HistoryScan {
     }
 
     pub fn snapshot(view: &Arc<ReadView>, cx: &Cx<'_>) -> HistoryScan {
-        let (mut plan, export) = (LayoutPlanner::default(), SnapshotExport::new(view, cx));
+        let mut plan = LayoutPlanner::default();
+        let export = SnapshotExport::new(view, cx);
         plan_buckets(&mut plan, &export.leading_buckets);
         plan.begin_bucket(records::KEY);
         let pass = HistoryPass::Plan(Box::new(export), Box::new(plan));
@@ -194,7 +195,8 @@ impl HistoryScan {
 }
 
 fn to_bolt_change<'a>(key_change: &KeyChange<'a>) -> Change<'a> {
-    let (main, sub) = (key_change.revision.0, u64::from(key_change.revision.1));
+    let main = key_change.revision.0;
+    let sub = u64::from(key_change.revision.1);
     let revision = Revision { main, sub };
     let Record { key, value, create_revision, version, lease, .. } = key_change.record;
     if key_change.is_deletion {
@@ -216,7 +218,8 @@ fn plan_slice(view: &ReadView, cursor: &mut HistoryCursor, planner: &mut LayoutP
 
 /// Writes one slice of the history to a snapshot. Returns true after the last slice.
 fn write_slice(view: &ReadView, cursor: &mut HistoryCursor, writer: &mut Writer) -> bool {
-    let (mut key, mut value) = (Vec::new(), Vec::new());
+    let mut key = Vec::new();
+    let mut value = Vec::new();
     view.walk(cursor, &mut view.visit_budget(CHANGES_PER_TURN), |key_change| {
         let change = to_bolt_change(key_change);
         key.clear();

@@ -129,12 +129,16 @@ impl RangeScan {
     pub fn scan_part(&mut self, bytes_max: usize, mut emit: impl FnMut(&Record<'_>) -> usize) -> bool {
         let Some(view) = self.view.clone() else { return false };
         let limit = if self.is_sorting { u64::MAX } else { self.options.records_max() };
-        let (is_count_only, is_write_pass) = (self.options.count_only, self.pass == Pass::Write);
+        let is_count_only = self.options.count_only;
+        let is_write_pass = self.pass == Pass::Write;
         let mut emitted_bytes = 0;
         // `overflow_key` is the key at which the output reached `bytes_max`. From `count_start_key` on, records are counted but
         // not emitted.
-        let (mut overflow_key, mut count_start_key, mut budget) = (None, None, view.visit_budget(RECORDS_PER_TURN));
-        let (is_descending, has_filters) = (self.params.flags & flag::DESCEND != 0, self.params.has_filters());
+        let mut overflow_key = None;
+        let mut count_start_key = None;
+        let mut budget = view.visit_budget(RECORDS_PER_TURN);
+        let is_descending = self.params.flags & flag::DESCEND != 0;
+        let has_filters = self.params.has_filters();
         let range = remaining_range(&self.key, &self.end, is_descending, self.resume_key.as_deref());
         let mut next_key = view.scan(range, &self.params, &mut budget, |record, is_match| {
             let is_included = is_match && !is_count_only && self.returned_count < limit;
@@ -166,8 +170,9 @@ impl RangeScan {
 
     /// Scans the next part of the range and adds its records to `sorted_records`.
     pub fn sort_part(&mut self) {
-        let (options, mut sorted_records, mut kv_bytes) =
-            (self.options, std::mem::take(&mut self.sorted_records), Vec::new());
+        let options = self.options;
+        let mut sorted_records = std::mem::take(&mut self.sorted_records);
+        let mut kv_bytes = Vec::new();
         let is_last = self.scan_part(quorate_base::work::TURN_BUDGET, |record| {
             kv_bytes.clear();
             options.put_kv(&mut kv_bytes, record);
@@ -185,7 +190,8 @@ impl RangeScan {
 
     /// Encodes about `UNSENT_BYTES_MAX` bytes of records. Also returns whether this part is the last.
     pub fn encode_part(&mut self) -> (Vec<u8>, bool) {
-        let (options, mut part) = (self.options, Vec::new());
+        let options = self.options;
+        let mut part = Vec::new();
         if !options.is_key_order() {
             while part.len() < UNSENT_BYTES_MAX
                 && let Some(record) = self.sorted_records.pop(options.is_descending())

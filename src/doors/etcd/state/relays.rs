@@ -125,10 +125,12 @@ mod tests {
 
     #[test]
     fn all_edges_share_the_relay_budget() {
-        let (mover, budget) = (Arc::new(MoverChannels::new(2, || ())), Budget::new(1 << 20));
+        let mover = Arc::new(MoverChannels::new(2, || ()));
+        let budget = Budget::new(1 << 20);
         let [mut first_relays, mut second_relays] =
             [0, 1].map(|edge_index| Relays::new(edge_index, Some(mover.clone()), budget.clone()));
-        let (caller, mut request) = (Caller { conn: None, token: 0 }, Vec::new());
+        let caller = Caller { conn: None, token: 0 };
+        let mut request = Vec::new();
         ForwardedRequest { kind: 1, is_auth_enabled: false, user: 0, payload: &[0; 100_000] }.write(&mut request);
         assert!(first_relays.forward(caller, &request) && !second_relays.forward(caller, &request));
         first_relays.take(1);

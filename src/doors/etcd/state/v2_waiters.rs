@@ -37,7 +37,8 @@ impl V2Waiters {
     }
 
     fn wake(&mut self, from: (Vec<u8>, bool), to: (Vec<u8>, bool)) {
-        let (from, to) = ((from.0, from.1, CONN_MIN, 0), (to.0, to.1, CONN_MAX, u32::MAX));
+        let from = (from.0, from.1, CONN_MIN, 0);
+        let to = (to.0, to.1, CONN_MAX, u32::MAX);
         if self.waiters.range((Excluded(&from), Included(&to))).next().is_some() {
             self.wake_ranges.push_back((from, to));
         }

@@ -101,7 +101,8 @@ fn query_names_are_parsed_into_lookups() {
 #[test]
 fn answers_match_consul() {
     let soa = "consul 0 SOA ns.consul hostmaster.consul 7 3600 600 86400 0";
-    let (ns, glue) = ("consul 0 NS n1.node.dc1.consul", "additional n1.node.dc1.consul 0 A 127.0.0.1");
+    let ns = "consul 0 NS n1.node.dc1.consul";
+    let glue = "additional n1.node.dc1.consul 0 A 127.0.0.1";
     let check = |name: &str, rtype, result: &LookupResult<'_>, expected: &[&str]| {
         let (code, lines) = response_records(&question(name, rtype, Some(1232)), result);
         assert_eq!(lines, expected, "{name} {rtype}");
@@ -125,7 +126,8 @@ fn answers_match_consul() {
     check("web.service.consul", Rtype::SRV, &web_result, &srv_records);
 
     let instances = [instance(host("v6", "fd00::1"), "")];
-    let (ipv6_result, no_instances) = (instances_result(&instances, 9), instances_result(&[], 0));
+    let ipv6_result = instances_result(&instances, 9);
+    let no_instances = instances_result(&[], 0);
     check("six.service.consul", Rtype::A, &ipv6_result, &[&format!("authority {soa}")]);
     check("six.service.consul", Rtype::ANY, &ipv6_result, &["answer six.service.consul 9 AAAA fd00::1"]);
     check("no.service.consul", Rtype::A, &no_instances, &[&format!("authority {soa}")]);

@@ -30,7 +30,8 @@ pub(super) fn split_response(response: &[u8]) -> (String, Vec<u8>) {
     if head.contains("Content-Length") {
         return (head, response[body_start..].to_vec());
     }
-    let (mut rest, mut body) = (&response[body_start..], Vec::new());
+    let mut rest = &response[body_start..];
+    let mut body = Vec::new();
     while let Chunk::Bytes(part) = take_chunk(&mut rest, 1 << 20).unwrap() {
         body.extend_from_slice(part);
     }

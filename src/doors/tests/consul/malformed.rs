@@ -43,7 +43,8 @@ fn ambiguous_framing_closes_the_connection() {
 /// or more.
 #[test]
 fn a_split_head_is_parsed_only_a_few_times() {
-    let (mut world, start) = (world(), std::time::Instant::now());
+    let mut world = world();
+    let start = std::time::Instant::now();
     let head = format!("GET /v1/kv/a HTTP/1.1\r\nA: {}\r\n\r\n", "x".repeat(16_000));
     for _ in 0..20 {
         let conn = connect(&mut world, 1);

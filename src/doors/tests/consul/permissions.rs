@@ -185,7 +185,8 @@ impl Fixture {
             let substitute = |text: String, (name, id): (&&str, &String)| text.replace(&format!("{{{name}}}"), id);
             fixture.ids.iter().filter(|(name, _)| !name.is_empty()).fold(text.to_string(), substitute)
         };
-        let (request, body) = (format!("{} {}{}", route.method, route.path, substitute(argument)), substitute(body));
+        let request = format!("{} {}{}", route.method, route.path, substitute(argument));
+        let body = substitute(body);
         fixture.request(TEST_TOKEN, &request, &body)
     }
 }

@@ -96,7 +96,9 @@ fn a_request_from_a_health_check_is_not_local() {
             panic!()
         };
         let headers: String = request.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
-        let (method, target, length) = (request.method, request.target, request.body.len());
+        let method = request.method;
+        let target = request.target;
+        let length = request.body.len();
         let head = format!("{method} {target} HTTP/1.1\r\n{headers}Content-Length: {length}\r\n\r\n");
         world.send_bytes(local_conn, &[head.as_bytes(), &request.body].concat());
         assert!(wait_for_probes(&mut world, remote_conn, 2).iter().all(|probe| !probe.policy.allows_all), "{headers}");
@@ -164,7 +166,8 @@ fn clients_without_a_token_leave_slots_for_queries_to_other_datacenters() {
 fn a_prepared_query_runs_with_its_own_token() {
     let (mut world, conn) = world_with_tenant(config());
     call(&mut world, conn, "root", "PUT /v1/agent/service/register", r#"{"Name":"web"}"#);
-    let (unprivileged_token, unknown_token) = (TENANT.replace('1', "2"), TENANT.replace('1', "3"));
+    let unprivileged_token = TENANT.replace('1', "2");
+    let unknown_token = TENANT.replace('1', "3");
     call(&mut world, conn, "root", "PUT /v1/acl/token", &json!({ "SecretID": unprivileged_token }).to_string());
     for (name, query_token, caller, expected) in [
         ("a", TENANT, "", (200, true)),
@@ -179,7 +182,8 @@ fn a_prepared_query_runs_with_its_own_token() {
 
         let config =
             dns::Config { caller: Some(Caller { token: ANONYMOUS, default_allow: false }), ..dns::Config::default() };
-        let (state, mut resolver) = (world.machine().catalog_view(&[QUERY_STATE]), dns::resolver::Resolver::default());
+        let state = world.machine().catalog_view(&[QUERY_STATE]);
+        let mut resolver = dns::resolver::Resolver::default();
         let result =
             resolver.resolve(&dns::Lookup::PreparedQuery(name.into()), &state, &config, world.now, &mut Rng::new(1));
         let has_instances = matches!(result, dns::LookupResult::Instances { instances, .. } if !instances.is_empty());

@@ -112,7 +112,8 @@ fn text_frame(body: &str) -> Vec<u8> {
 #[test]
 fn a_browser_watches_by_websocket() {
     let mut world = world();
-    let (conn, writer) = (world.connect_to(0, CLIENT_LISTENER), world.connect_to(1, CLIENT_LISTENER));
+    let conn = world.connect_to(0, CLIENT_LISTENER);
+    let writer = world.connect_to(1, CLIENT_LISTENER);
     let upgrade_request = "GET /v3/watch HTTP/1.1\r\nUpgrade: websocket\r\nConnection: keep-alive, Upgrade\r\n\
                    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n";
     let response = exchange(&mut world, conn, upgrade_request.as_bytes());
@@ -132,7 +133,8 @@ fn probes_and_the_gateway_work_over_http_2() {
     let (mut world, mut client) = setup();
     assert_eq!(client.call(&mut world, RANGE, b"\x0a\x01k").1, 0, "gRPC has the first stream");
     let mut exchange = |method: &[u8], path: &str, body: &[u8], stream: u32| {
-        let (mut out, mut block) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut block = Vec::new();
         hpack::put_header(&mut block, (2, b":method"), method);
         hpack::put_header(&mut block, (4, b":path"), path.as_bytes());
         let flags = frame::END_HEADERS | (u8::from(body.is_empty()) * frame::END_STREAM);
@@ -143,7 +145,9 @@ fn probes_and_the_gateway_work_over_http_2() {
             out.extend_from_slice(body);
         }
         let bytes = world.exchange(client.conn, &out);
-        let (mut rest, mut text, mut has_ended) = (&bytes[..], Vec::new(), false);
+        let mut rest = &bytes[..];
+        let mut text = Vec::new();
+        let mut has_ended = false;
         while let Some(frame) = parse_frame(rest).unwrap() {
             rest = &rest[frame::HEADER_BYTES + frame.body.len()..];
             assert_eq!(frame.stream, stream);
@@ -177,7 +181,8 @@ fn calls_are_counted_under_etcds_names() {
         world.disconnect(client.conn);
         page
     };
-    let (page_before, page_after) = (scrape_page(), scrape_page());
+    let page_before = scrape_page();
+    let page_after = scrape_page();
     let put_labels = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary""#;
     let watch_labels = r#"grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream""#;
     for (page, line) in [

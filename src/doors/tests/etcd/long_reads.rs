@@ -25,7 +25,8 @@ fn populated_world() -> World {
 
 /// Runs 100 turns and returns the output of `conn`. Checks after each turn that the unsent output stays bounded.
 fn run_and_collect_output(world: &mut World, conn: ConnId) -> Vec<u8> {
-    let (mut output, counters) = (Vec::new(), world.edge.counters());
+    let mut output = Vec::new();
+    let counters = world.edge.counters();
     for _ in 0..100 {
         world.now.0 += 1000;
         world.turn();

@@ -57,10 +57,12 @@ fn random_input(rng: &mut Rng) -> Vec<u8> {
 #[test]
 fn random_bytes_do_not_crash_the_door() {
     for seed in 0..400 {
-        let (mut rng, mut world) = (Rng::new(seed), world());
+        let mut rng = Rng::new(seed);
+        let mut world = world();
         let mut bystander = Client::new(&mut world, 9);
         for slot in 0..4 {
-            let (conn, stream) = (world.connect_to(slot, CLIENT_LISTENER), random_input(&mut rng));
+            let conn = world.connect_to(slot, CLIENT_LISTENER);
+            let stream = random_input(&mut rng);
             world.send_fragmented(conn, &stream, &mut rng);
             world.run_until_idle();
             if rng.chance(0.5) {
@@ -77,7 +79,8 @@ fn random_bytes_do_not_crash_the_door() {
 #[test]
 fn a_message_in_many_frames_takes_linear_time() {
     let (mut world, mut client) = setup();
-    let (message, mut out) = (pair(b"k", &[7; 1 << 20]), Vec::new());
+    let message = pair(b"k", &[7; 1 << 20]);
+    let mut out = Vec::new();
     let stream = client.grpc.start_call(&mut out, PUT);
     for part in [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat().chunks(4) {
         put_frame_header(&mut out, part.len(), frame::DATA, 0, stream);
@@ -93,7 +96,8 @@ fn a_message_in_many_frames_takes_linear_time() {
 #[test]
 fn a_malformed_message_ends_its_call() {
     let (mut world, mut client) = setup();
-    let (parse_error, role_add) = ("proto: cannot parse invalid wire-format data", "/etcdserverpb.Auth/RoleAdd");
+    let parse_error = "proto: cannot parse invalid wire-format data";
+    let role_add = "/etcdserverpb.Auth/RoleAdd";
     let create_request = b"\x0a\x03\x0a\x01k";
     for (path, bytes, is_last, code, text) in [
         (WATCH, &b"\0\0\0\0\x01\x0a"[..], false, 13, "grpc: failed to unmarshal the received message: "),

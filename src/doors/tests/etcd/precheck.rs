@@ -26,8 +26,9 @@ fn world_with_users() -> (World, Client, Client) {
 #[test]
 fn denied_calls_are_not_logged() {
     let (mut world, _, ann) = world_with_users();
-    let (eve, anonymous_client, mut forger) =
-        (Client::with_subject(&mut world, 2, Some("CN=eve")), Client::new(&mut world, 3), Client::new(&mut world, 4));
+    let eve = Client::with_subject(&mut world, 2, Some("CN=eve"));
+    let anonymous_client = Client::new(&mut world, 3);
+    let mut forger = Client::new(&mut world, 4);
     forger.grpc.token = b"1.0.00".to_vec();
     let key_message = || pair(b"x", b"");
     for (mut client, code) in [(ann, 7), (eve, 7), (anonymous_client, 3), (forger, 16)] {
@@ -108,7 +109,8 @@ fn a_denied_renewal_ends_its_stream_after_the_earlier_responses() {
 #[test]
 fn an_empty_hash_does_not_replace_the_password() {
     let (mut world, mut root, _) = world_with_users();
-    let (mut request, mut out) = (pair(b"bob", b"secret"), Vec::new());
+    let mut request = pair(b"bob", b"secret");
+    let mut out = Vec::new();
     put_field(&mut request, 4, b"");
     root.grpc.call(&mut out, "/etcdserverpb.Auth/UserAdd", &request);
     root.exchange(&mut world, &out);

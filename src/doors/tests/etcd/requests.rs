@@ -56,7 +56,8 @@ fn a_put_is_visible_to_ranges_and_watches() {
 #[test]
 fn a_deletion_of_many_keys_reaches_many_watches() {
     let mut world = world();
-    let (mut writer, mut watcher) = (Client::new(&mut world, 0), Client::new(&mut world, 1));
+    let mut writer = Client::new(&mut world, 0);
+    let mut watcher = Client::new(&mut world, 1);
     put_keys(&mut world, &mut writer, 450, b"");
     let range = pair(b"k", b"l");
     assert_eq!(watcher.stream(&mut world, WATCH, &vec![bytes(1, &range); 450], false).len(), 450);
@@ -100,7 +101,8 @@ fn unread_ranges_are_not_polled() {
 fn a_range_with_a_stalled_reader_releases_its_read_view() {
     for should_compact in [false, true] {
         let mut world = world();
-        let (mut client, mut other_client) = (Client::new(&mut world, 0), Client::new(&mut world, 1));
+        let mut client = Client::new(&mut world, 0);
+        let mut other_client = Client::new(&mut world, 1);
         put_keys(&mut world, &mut other_client, 100, &[7; 20_000]);
         request_and_stall(&mut world, &mut client, 1, 300, 10_000_000);
         put_keys(&mut world, &mut other_client, 100, &[8; 20_000]);

@@ -31,7 +31,9 @@ fn add_users(world: &mut World, client: &mut Client, count: usize) -> Vec<u8> {
 }
 
 fn compressed_puts(client: &mut Client, count: usize) -> Vec<u8> {
-    let (mut gzip_message, mut header, mut out) = (Vec::new(), Vec::new(), Vec::new());
+    let mut gzip_message = Vec::new();
+    let mut header = Vec::new();
+    let mut out = Vec::new();
     GzipStream::default().put(&mut Compressor::default(), &pair(b"a", &vec![0; 500_000]), true, &mut gzip_message);
     hpack::put_header(&mut header, (0, b"grpc-encoding"), b"gzip");
     for _ in 0..count {
@@ -70,7 +72,8 @@ fn the_jobs_of_a_closed_connection_are_dropped() {
 #[test]
 fn hashing_is_fair_across_addresses_and_connections() {
     let mut world = world();
-    let (mut greedy_client, mut same_host_client) = (Client::new(&mut world, 0), Client::new(&mut world, 1));
+    let mut greedy_client = Client::new(&mut world, 0);
+    let mut same_host_client = Client::new(&mut world, 1);
     world.client_address = "10.0.0.1:9".parse().unwrap();
     let mut remote_client = Client::new(&mut world, 2);
     assert_eq!(add_users(&mut world, &mut greedy_client, 70), [8; 6]);
@@ -102,7 +105,8 @@ fn a_large_request_without_a_user_is_not_decompressed() {
     enable_auth(&mut world);
     publish_auth_enabled(&mut world);
     let mut client = Client::new(&mut world, 0);
-    let (out, work_before) = (compressed_puts(&mut client, 1), world.edge.total_work());
+    let out = compressed_puts(&mut client, 1);
+    let work_before = world.edge.total_work();
     assert_eq!(status_codes(&client.exchange(&mut world, &out)), [3]);
     assert!(world.logged_commands.is_empty() && world.edge.total_work() - work_before < 100_000);
 }
@@ -147,10 +151,12 @@ fn unfinished_messages_and_watches_are_charged_until_their_calls_end() {
 
 /// Checks that a call's memory is charged to `category` until the call ends. `open` encodes a call that holds more than 100 KB.
 fn check_charges(category: &str, open: impl Fn(&mut Client, &mut Vec<u8>) -> u32) {
-    let (mut world, account) = (world(), Arc::new(MemoryAccount::new(1 << 20, 1)));
+    let mut world = world();
+    let account = Arc::new(MemoryAccount::new(1 << 20, 1));
     world.edge.set_account(account.clone(), 0);
     let charged_bytes = || account.usage_by_category().find(|(name, _)| *name == category).unwrap().1;
-    let (mut client, mut out) = (Client::new(&mut world, 0), Vec::new());
+    let mut client = Client::new(&mut world, 0);
+    let mut out = Vec::new();
     let stream = open(&mut client, &mut out);
     client.exchange(&mut world, &std::mem::take(&mut out));
     assert!(charged_bytes() > 100_000, "{category}: {}", charged_bytes());

@@ -43,8 +43,8 @@ fn a_certificate_names_its_user() {
     assert_eq!(put(&mut world, &mut ann, b"b").0, 0, "authentication is still disabled");
     enable_auth(&mut world);
     assert_eq!(put(&mut world, &mut ann, b"a").0, 3, "the connection had no user; it is now looked up again");
-    let (mut eve, mut anonymous_client) =
-        (Client::with_subject(&mut world, 1, Some("CN=eve")), Client::new(&mut world, 2));
+    let mut eve = Client::with_subject(&mut world, 1, Some("CN=eve"));
+    let mut anonymous_client = Client::new(&mut world, 2);
     assert_eq!(put(&mut world, &mut ann, b"a"), (0, String::new()));
     assert_eq!(put(&mut world, &mut ann, b"b"), (DENIED.0, DENIED.1.into()));
     assert_eq!(put(&mut world, &mut eve, b"a"), (DENIED.0, DENIED.1.into()));
@@ -62,8 +62,8 @@ fn listing_leases_requires_read_permission_on_their_keys() {
     const LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
     let mut world = world();
     enable_auth(&mut world);
-    let (mut root, mut ann) =
-        (Client::with_subject(&mut world, 0, Some("CN=root")), Client::with_subject(&mut world, 1, Some("CN=ann")));
+    let mut root = Client::with_subject(&mut world, 0, Some("CN=root"));
+    let mut ann = Client::with_subject(&mut world, 1, Some("CN=ann"));
     for (lease, key) in [(7, &b"a"[..]), (8, b"b")] {
         root.grant_lease(&mut world, lease);
         assert_eq!(root.call(&mut world, PUT, &[bytes(1, key), number(3, lease)].concat()).1, 0);
@@ -114,7 +114,9 @@ fn a_signed_token_is_valid_until_it_expires_or_permissions_change() {
 
     // With a flow-control window of 0, the rejection of a gateway call cannot be sent, so its stream stays open. The door must
     // not execute a later message on that stream.
-    let (mut client, mut out, mut block) = (Client::new(&mut world, 1), Vec::new(), Vec::new());
+    let mut client = Client::new(&mut world, 1);
+    let mut out = Vec::new();
+    let mut block = Vec::new();
     quorate_wire::http2::put_settings(&mut out, &[(4, 0)]);
     hpack::put_header(&mut block, (0, b":method"), b"POST");
     hpack::put_header(&mut block, (0, b":path"), b"/v3/kv/put");

@@ -25,7 +25,8 @@ fn closed_session_count(world: &World) -> usize {
 #[test]
 fn a_new_session_evicts_the_least_recently_used_one() {
     let mut world = World::new(RequestLimits::default());
-    let (first_conn, second_conn) = (world.connect_native(1), world.connect_native(2));
+    let first_conn = world.connect_native(1);
+    let second_conn = world.connect_native(2);
     open_sessions(&mut world, first_conn, 1);
     world.run_until_idle();
     for _ in 0..SESSIONS_MAX + 50 {

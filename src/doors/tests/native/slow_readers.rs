@@ -18,7 +18,8 @@ fn send(world: &mut World, conn: ConnId, kind: RequestKind, request: u64, body: 
 fn a_stalled_watcher_receives_the_remaining_events_when_it_reads_again() {
     const PUT_COUNT: u64 = 2_000;
     let mut world = World::new(RequestLimits::default());
-    let (stalled_conn, writer) = (world.connect_native(1), world.connect_native(2));
+    let stalled_conn = world.connect_native(1);
+    let writer = world.connect_native(2);
     let all_keys = HistoryQuery { key: b"k".to_vec(), end: vec![0], ..HistoryQuery::default() };
     send(&mut world, stalled_conn, RequestKind::Watch, 1, &all_keys.encode());
     world.take_frames(stalled_conn);
@@ -63,7 +64,8 @@ fn pipelined_reads_of_a_large_value_wait_for_their_client() {
     let put = Put { key: b"k".to_vec(), value: vec![0; 300_000], ..Put::default() };
     send(&mut world, conn, RequestKind::Write, 1, &Op::Put(put).encode());
     world.take_frames(conn);
-    let (get_query, mut frames) = (Query::Range(Range { key: b"k".to_vec(), ..Range::default() }).encode(), Vec::new());
+    let get_query = Query::Range(Range { key: b"k".to_vec(), ..Range::default() }).encode();
+    let mut frames = Vec::new();
     (0..100).for_each(|request| wire::put_frame(&mut frames, RequestKind::ReadLocal as u8, request, &get_query));
     world.net.stalled.push(conn);
     world.send_bytes(conn, &frames);

@@ -190,7 +190,8 @@ impl ScriptRunner {
 }
 
 fn format_record(record: Record<'_>) -> String {
-    let (key, value) = (String::from_utf8_lossy(record.key), String::from_utf8_lossy(record.value));
+    let key = String::from_utf8_lossy(record.key);
+    let value = String::from_utf8_lossy(record.value);
     let prefix = if record.flags & ops::PREV_KV != 0 { "before " } else { "" };
     if record.is_deletion() {
         format!("{prefix}delete {key}")

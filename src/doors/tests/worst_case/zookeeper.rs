@@ -172,7 +172,8 @@ fn list_ephemerals(harness: &mut Harness) {
 }
 
 fn close_session_with_ephemerals(harness: &mut Harness) {
-    let (client, other_client) = (open(harness), open(harness));
+    let client = open(harness);
+    let other_client = open(harness);
     fill(harness, client, "/e", 100_000 / harness.scale, EPHEMERAL);
     call_ok(harness, other_client, op::GET_CHILDREN, &read_record("/e", true));
     harness.start_measuring();
@@ -212,7 +213,8 @@ fn many_watchers(harness: &mut Harness) {
 }
 
 fn deep_path(harness: &mut Harness) {
-    let (client, other_client) = (open(harness), open(harness));
+    let client = open(harness);
+    let other_client = open(harness);
     let mut path = String::new();
     for _ in 0..10_000 / harness.scale {
         path += "/a";

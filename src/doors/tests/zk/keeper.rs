@@ -45,7 +45,9 @@ fn list_descendants(world: &mut World, client: &mut Client, path: &str) -> Vec<S
 
 /// Reads the header of one result of a multi: its opcode and its error.
 fn read_multi_header(reader: &mut Reader<'_>) -> (i32, i32) {
-    let (code, _, err) = (reader.i32().unwrap(), reader.bool(), reader.i32().unwrap());
+    let code = reader.i32().unwrap();
+    let _ = reader.bool();
+    let err = reader.i32().unwrap();
     (code, err)
 }
 
@@ -135,7 +137,8 @@ fn a_large_subtree_is_removed_entirely_or_not_at_all() {
 #[test]
 fn a_multi_read_sets_watches_only_for_a_client_of_keeper() {
     let (mut world, mut keeper_client) = setup();
-    let (mut zk_client, mut writer) = (Client::new(&mut world), Client::new(&mut world));
+    let mut zk_client = Client::new(&mut world);
+    let mut writer = Client::new(&mut world);
     let multi_read = multi_record(&[
         (op::GET_DATA, read_record("/none", true)),
         (op::EXISTS, read_record("/later", true)),

@@ -28,7 +28,8 @@ fn replies_and_events_wait_behind_a_long_read() {
     let account = Arc::new(MemoryAccount::new(DEFAULT_LIMIT, 1));
     world.edge.set_account(account.clone(), 0);
     let response_bytes = || account.usage_by_category().find(|(name, _)| *name == "responses").unwrap().1;
-    let (mut reader, mut writer) = (Client::new(&mut world), Client::new(&mut world));
+    let mut reader = Client::new(&mut world);
+    let mut writer = Client::new(&mut world);
     let idle_bytes = response_bytes();
     let list_xid = reader.send(&mut world, op::GET_CHILDREN, &read_record("/x", true));
     world.run_rounds(5);

@@ -16,7 +16,8 @@ use super::setup::{door, world_with_door};
 /// still works.
 pub(super) fn call_in_new_session(code: i32, record: &[u8]) -> (Option<i32>, bool) {
     let mut world = world();
-    let (mut client, mut other_client) = (Client::new(&mut world), Client::new(&mut world));
+    let mut client = Client::new(&mut world);
+    let mut other_client = Client::new(&mut world);
     client.send(&mut world, code, record);
     world.run_until_idle();
     let (out, is_closing) = world.take_output(client.conn);

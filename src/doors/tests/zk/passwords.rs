@@ -24,7 +24,8 @@ fn new_node(index: u8, local_sessions: LocalSessionMode, level: u16) -> World {
 /// Copies the replicated state through a snapshot.
 fn copy_state(from: &mut World, to: &mut World) {
     let index = from.index;
-    let (mut encoder, mut loader) = (from.apply_stage.machine_mut().freeze(index), Loader::new(index));
+    let mut encoder = from.apply_stage.machine_mut().freeze(index);
+    let mut loader = Loader::new(index);
     loop {
         match encoder.advance(1000) {
             EncodeStep::More => {}

@@ -18,7 +18,8 @@ fn world_with_acl() -> (World, Client) {
 #[test]
 fn writes_without_a_permitted_change_are_not_logged() {
     let (mut world, mut eve) = world_with_acl();
-    let (start_index, check) = (world.index, (op::CHECK, path_and_int("/", -1)));
+    let start_index = world.index;
+    let check = (op::CHECK, path_and_int("/", -1));
     for (code, record, err) in [
         (op::SET_DATA, set_record("/hers"), code::NO_AUTH),
         (op::SET_DATA, set_record("/missing"), code::NO_NODE),

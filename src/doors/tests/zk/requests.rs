@@ -46,7 +46,9 @@ pub fn parse_frames(bytes: &[u8]) -> Vec<Frame> {
     let mut frames = Vec::new();
     while let Some((body, size)) = wire::take_frame(rest, u32::MAX >> 1).unwrap() {
         let mut reader = Reader::new(body);
-        let (xid, zxid, err) = (reader.i32().unwrap(), reader.i64().unwrap(), reader.i32().unwrap());
+        let xid = reader.i32().unwrap();
+        let zxid = reader.i64().unwrap();
+        let err = reader.i32().unwrap();
         frames.push(Frame { xid, zxid, err, body: reader.rest().to_vec() });
         rest = &rest[size..];
     }
@@ -160,7 +162,8 @@ fn reads_between_writes_are_submitted_with_the_writes() {
 #[test]
 fn an_event_comes_before_the_reply_that_caused_it() {
     let mut world = world();
-    let (mut first_client, mut second_client) = (Client::new(&mut world), Client::new(&mut world));
+    let mut first_client = Client::new(&mut world);
+    let mut second_client = Client::new(&mut world);
     assert_eq!(first_client.call(&mut world, op::EXISTS, &read_record("/w", true)).err, code::NO_NODE);
     assert_eq!(first_client.call(&mut world, op::GET_CHILDREN, &read_record("/", true)).err, 0);
     assert_eq!(first_client.call(&mut world, op::GET_DATA, &read_record("/w", true)).err, code::NO_NODE);
@@ -198,7 +201,8 @@ fn persistent_watches_stay_until_removed() {
 #[test]
 fn events_require_read_permission() {
     let mut world = world();
-    let (mut first_client, mut second_client) = (Client::new(&mut world), Client::new(&mut world));
+    let mut first_client = Client::new(&mut world);
+    let mut second_client = Client::new(&mut world);
     first_client.send_with_xid(&mut world, -4, op::AUTH, &auth_record(b"digest", b"u:p"));
     assert_eq!(first_client.receive(&mut world), [Frame { xid: -4, zxid: 0, err: 0, body: vec![] }]);
     for client in [&mut first_client, &mut second_client] {
@@ -253,7 +257,8 @@ fn resuming_a_session_with_its_password_closes_the_old_connection() {
 #[test]
 fn installing_a_snapshot_closes_all_connections() {
     let mut world = world();
-    let (first_client, second_client) = (Client::new(&mut world), Client::new(&mut world));
+    let first_client = Client::new(&mut world);
+    let second_client = Client::new(&mut world);
     world.send_to_edge(EdgeOut::OutcomesUnknown { below_sequence: 1 });
     assert!(
         [first_client, second_client].iter().all(|client| world.take_output(client.conn).1),
@@ -315,7 +320,8 @@ fn expire_session(world: &mut World, session: u64) {
 #[test]
 fn a_close_request_gets_a_reply_and_an_expiry_does_not() {
     let mut world = world();
-    let (mut first_client, second_client) = (Client::new(&mut world), Client::new(&mut world));
+    let mut first_client = Client::new(&mut world);
+    let second_client = Client::new(&mut world);
     first_client.send(&mut world, op::CLOSE_SESSION, &[]);
     first_client.send(&mut world, op::CREATE, &create_record("/late"));
     world.run_until_idle();

@@ -35,7 +35,8 @@ impl Connections {
 
     pub(super) fn log_disconnect(&mut self, conn: ConnId, reason: &'static str) {
         let Some(&Connection { remote_ip, usage, .. }) = self.get(conn) else { return };
-        let (connection_kib, total_kib) = (usage.total() >> 10, self.memory.usage.total() >> 10);
+        let connection_kib = usage.total() >> 10;
+        let total_kib = self.memory.usage.total() >> 10;
         let format_message = || {
             format!(
                 "a client at {remote_ip} was disconnected: {reason} ({connection_kib} KiB held for it, {total_kib} KiB for all \

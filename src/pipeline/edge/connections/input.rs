@@ -51,7 +51,8 @@ impl Connections {
             needed_bytes = needed_frame_len(consumed.stop, input.len());
         }
         self.pending.recycle_buffer(input);
-        let (mut unconsumed_input, mut input_block) = (rest, None);
+        let mut unconsumed_input = rest;
+        let mut input_block = None;
         if !rest.is_empty() {
             let Some(consumed) = self.offer_to_session(doors, conn, rest) else { return };
             unconsumed_input = &rest[consumed.bytes..];

@@ -69,8 +69,8 @@ impl Connections {
     fn connection_info(&self, doors: &Doors, conn: ConnId, request_rate: u64) -> Option<ConnectionInfo> {
         let connection = self.get(conn)?;
         let client = connection.session.as_ref().map(|session| doors.client_info(session, conn))?;
-        let (door, remote_addr) =
-            (NAMES[usize::from(connection.door_index)], (connection.remote_ip, connection.remote_port));
+        let door = NAMES[usize::from(connection.door_index)];
+        let remote_addr = (connection.remote_ip, connection.remote_port);
         Some(ConnectionInfo { conn, door, remote_addr, client, request_rate, unread_bytes: connection.unsent_bytes() })
     }
 }

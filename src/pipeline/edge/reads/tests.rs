@@ -175,7 +175,8 @@ fn a_stalled_apply_stage_does_not_hold_back_keep_alives_or_writes() {
 
 #[test]
 fn a_view_has_the_current_permissions() {
-    let (mut node, root) = (Node::new(b"secret"), || b"root".to_vec());
+    let mut node = Node::new(b"secret");
+    let root = || b"root".to_vec();
     node.apply(ops::AUTH, &AuthOp::UserAdd { name: root(), hash: Vec::new() }.encode());
     node.apply(ops::AUTH, &AuthOp::UserGrant { name: root(), role: root() }.encode());
     node.apply(ops::AUTH, &AuthOp::Enable { secret: [1; 32] }.encode());
@@ -189,7 +190,8 @@ fn a_large_value_is_sent_from_its_page() {
     let mut node = Node::new(&value);
     node.harness.receive(0, &get_frame(RequestKind::ReadLocal).repeat(3));
     node.harness.turn();
-    let (view, query) = (CurrentView::new(&node.gate), get_query());
+    let view = CurrentView::new(&node.gate);
+    let query = get_query();
     let page = view.keys.as_ref().unwrap().get(0, &query).unwrap().1.as_ptr_range();
     drop(view);
     // A write must not change the bytes of a send that is in flight.
@@ -202,7 +204,8 @@ fn a_large_value_is_sent_from_its_page() {
 
 #[test]
 fn small_reads_do_not_allocate() {
-    let (mut node, frames) = (Node::new(&[7; 100]), get_frame(RequestKind::ReadLocal).repeat(10));
+    let mut node = Node::new(&[7; 100]);
+    let frames = get_frame(RequestKind::ReadLocal).repeat(10);
     let mut run_rounds = |count| {
         for _ in 0..count {
             node.harness.receive(0, &frames);

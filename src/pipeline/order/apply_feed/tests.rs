@@ -23,7 +23,8 @@ fn order_with_log(log: &[Batch]) -> (Order, Rx<ApplyIn>, Rx<StoreIn>) {
         max_level: 1,
         seed: 1,
     };
-    let (config, commit) = (Membership::with_voters(3), Index(log.len() as u64));
+    let config = Membership::with_voters(3);
+    let commit = Index(log.len() as u64);
     let hard_state = HardState { config, commit, incarnation: Incarnation(1), ..HardState::default() };
     let headers = log.iter().map(|batch| (Some(*batch.header()), SlotState::Present)).collect();
     let recovered =
@@ -55,7 +56,9 @@ fn log_read_ahead_is_bounded() {
         log.push(builder.seal(ClusterId(7), Epoch(1), Index(index), prev, 0, 0, Nanos(0)));
     }
     let (mut order, mut apply, mut store) = order_with_log(&log);
-    let (mut fetches, mut delivered, mut stall_count) = (Vec::new(), Vec::new(), 0);
+    let mut fetches = Vec::new();
+    let mut delivered = Vec::new();
+    let mut stall_count = 0;
     while delivered.len() < log.len() {
         order.send_committed_batches(Nanos(1));
         while let Some(StoreIn::Fetch { request_id: APPLY_REQUEST_ID, from, bytes }) = store.try_recv() {

@@ -51,7 +51,8 @@ fn a_log_is_read_once_forwards_or_backwards() {
     harness.disk.bytes_read = 0;
     let recovered = examine(&mut harness.disk, &params, ExpectedOwner::default()).unwrap();
     assert_eq!(recovered.report.present_slots, 799, "the first batch becomes the start of the log");
-    let (log_bytes, bytes_read) = (1700 * PAGE as u64, harness.disk.bytes_read);
+    let log_bytes = 1700 * PAGE as u64;
+    let bytes_read = harness.disk.bytes_read;
     assert!((log_bytes..4 * log_bytes).contains(&bytes_read), "{bytes_read} bytes read of a log of {log_bytes}");
 }
 
@@ -66,7 +67,8 @@ fn startup_reads_only_existing_frames() {
     let (reopened, report) = harness.reopen();
     assert_eq!((file_count, report.present_slots, report.unknown_slots.len()), (4, 200, 0));
     // The limit allows for the whole frame area of the newest segment, which recovery reads completely.
-    let (frame_area_bytes, bytes_read) = (params.header_slots as u64 * PAGE as u64, reopened.disk.bytes_read);
+    let frame_area_bytes = params.header_slots as u64 * PAGE as u64;
+    let bytes_read = reopened.disk.bytes_read;
     assert!(bytes_read < 2 * frame_area_bytes + file_count * (1 << 20), "{bytes_read} bytes read");
 }
 
@@ -241,11 +243,15 @@ impl World {
 /// acknowledged batch may be reported absent.
 #[test]
 fn acknowledged_batches_survive_power_loss() {
-    let (mut truncations, mut torn_slots, mut reused_segment_count, mut repairs) = (0, 0, 0, 0);
+    let mut truncations = 0;
+    let mut torn_slots = 0;
+    let mut reused_segment_count = 0;
+    let mut repairs = 0;
     for seed in 0..400 {
         let params = Params::tiny();
         let mut harness = Harness::format(params);
-        let (rng, hard_state) = (Rng::new(seed), harness.hard_state.clone());
+        let rng = Rng::new(seed);
+        let hard_state = harness.hard_state.clone();
         let mut world =
             World { params, rng, log: Vec::new(), start: Base::default(), acked: Index(0), hard_state, epoch: 1 };
         for _ in 0..6 {
@@ -304,7 +310,8 @@ fn assert_recovery_survives_crashes(disk: &TestDisk, params: &Params, seed: u64)
         let opened = open(&mut crashed_disk, params, ExpectedOwner::default(), 0).unwrap();
         // The watermark may exceed the reference, because the interrupted write may complete a torn frame that records a higher
         // watermark.
-        let (watermark, reference_watermark) = (opened.log.watermark(), reference.log.watermark());
+        let watermark = opened.log.watermark();
+        let reference_watermark = reference.log.watermark();
         assert!(watermark >= reference_watermark, "seed {seed}, stopped at write {crash_at_write}");
         let headers = |log: &Log| log.slots().map(|slot| (slot.header, slot.is_present())).collect::<Vec<_>>();
         assert_eq!(headers(&opened.log), headers(&reference.log), "seed {seed}, stopped at write {crash_at_write}");

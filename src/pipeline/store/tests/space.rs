@@ -48,7 +48,9 @@ fn append_during_checkpoint(initial_batches: usize) {
     let mut harness = Harness::format(params);
     let batches = harness.append_durably(initial_batches, 100);
     harness.settle();
-    let (mut is_full, mut stalled_rounds, mut longest_stall) = (false, 0, 0);
+    let mut is_full = false;
+    let mut stalled_rounds = 0;
+    let mut longest_stall = 0;
     let total_bytes = EXTENT_COUNT * params.extent_bytes();
     harness.tx.send(StoreIn::Pacing(CheckpointPacing::Begin { attempt_id: 1, total_bytes, log_allowance_bytes: None }));
     for round in 0..2 * EXTENT_COUNT {

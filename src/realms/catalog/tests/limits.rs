@@ -71,7 +71,8 @@ fn hidden_keys_count_towards_the_limit_of_a_transaction() {
 #[test]
 fn a_failing_transaction_does_not_delete_a_large_tree_first() {
     let mut harness = harness_with_keys(15_000, "");
-    let (delete, failing_read) = (key_op(Verb::DeleteTree, "k/", ""), key_op(Verb::Get, "missing", ""));
+    let delete = key_op(Verb::DeleteTree, "k/", "");
+    let failing_read = key_op(Verb::Get, "missing", "");
     for (ops, turns) in [([failing_read, delete], 1), ([delete, failing_read], 52)] {
         assert_fails(&mut harness, None, &ops, "");
         assert!(harness.turns <= turns, "{}", harness.turns);
@@ -91,8 +92,8 @@ fn many_checks_of_a_node_visit_its_services_once() {
 
 #[test]
 fn the_sessions_of_a_node_share_the_atomic_limit() {
-    let (mut harness, limits) =
-        (harness_with_keys(0, ""), crate::WorkLimits { atomic_records_max: 4, ..Default::default() });
+    let mut harness = harness_with_keys(0, "");
+    let limits = crate::WorkLimits { atomic_records_max: 4, ..Default::default() };
     harness.raise_level(crate::level::STORAGE_LEVEL);
     let envelope = Envelope { realm: RealmId::Core as u8, kind: core::SET_LIMITS, ..Envelope::default() };
     _ = harness.apply_turn(&Command { envelope, payload: &limits.encode() }, &mut Effects::default());

@@ -17,7 +17,8 @@ fn check_name(name: &[u8]) -> Result<(), Status> {
 
 impl AuthSnapshot {
     pub(super) fn check_names(&self) -> Result<(), Status> {
-        let (users, roles) = (self.users.iter().map(|user| &user.0), self.roles.iter().map(|role| &role.0));
+        let users = self.users.iter().map(|user| &user.0);
+        let roles = self.roles.iter().map(|role| &role.0);
         users.chain(roles).try_for_each(|name| check_name(name))
     }
 }
@@ -59,7 +60,8 @@ mod tests {
 
     #[test]
     fn a_role_cannot_grow_without_bound() {
-        let (mut kv, ctx) = (Kv::new(), crate::ApplyContext { level: LIMITS_LEVEL, ..Default::default() });
+        let mut kv = Kv::new();
+        let ctx = crate::ApplyContext { level: LIMITS_LEVEL, ..Default::default() };
         let mut run = |op: AuthOp| {
             let (effects, _) = apply_all_turns(&mut kv, ctx, command(ops::AUTH, &op.encode()));
             decode_reply(&effects.reply).status

@@ -60,7 +60,8 @@ impl EvictedKv {
     }
 
     fn query(&mut self, query: &Query) {
-        let (label, query) = (format!("{query:?}"), query.encode());
+        let label = format!("{query:?}");
+        let query = query.encode();
         let request_leaves = |kv: &Kv, prefetch: &mut PrefetchSet| _ = kv.request_query_leaves(&query, prefetch);
         self.run_turn(&label, request_leaves, |kv| kv.read(&query, &mut Vec::new()));
     }
@@ -73,9 +74,11 @@ fn random_bounds(rng: &mut Rng) -> (Vec<u8>, Vec<u8>) {
 }
 
 fn random_range(rng: &mut Rng) -> Range {
-    let ((key, end), limit) = (random_bounds(rng), *rng.pick(&[0, 0, 10, 500]));
+    let (key, end) = random_bounds(rng);
+    let limit = *rng.pick(&[0, 0, 10, 500]);
     let flags = flag::KEYS_ONLY | *rng.pick(&[0, flag::DESCEND, flag::COUNT, flag::DESCEND | flag::COUNT]);
-    let (sort, min_mod) = (*rng.pick(&[Sort::Key, Sort::Key, Sort::Mod]), *rng.pick(&[0, 0, KEY_COUNT]));
+    let sort = *rng.pick(&[Sort::Key, Sort::Key, Sort::Mod]);
+    let min_mod = *rng.pick(&[0, 0, KEY_COUNT]);
     Range { key, end, limit, flags, sort, min_mod, ..Range::default() }
 }
 
@@ -103,8 +106,11 @@ fn random_op(rng: &mut Rng) -> Op {
 #[test]
 fn every_turn_of_a_long_command_prefetches_its_leaves() {
     for seed in 0..100 {
-        let (mut node, op) = (EvictedKv::new(), random_op(&mut Rng::new(seed)));
-        let (label, payload, mut effects) = (format!("{op:?}"), op.encode(), Effects::default());
+        let mut node = EvictedKv::new();
+        let op = random_op(&mut Rng::new(seed));
+        let label = format!("{op:?}");
+        let payload = op.encode();
+        let mut effects = Effects::default();
         let command = command(WRITE, &payload);
         let request_leaves = |kv: &Kv, prefetch: &mut PrefetchSet| _ = kv.request_leaves(&command, prefetch);
         let mut apply_turn = |kv: &mut Kv| kv.apply(&ApplyContext::default(), &command, &mut effects);
@@ -115,7 +121,8 @@ fn every_turn_of_a_long_command_prefetches_its_leaves() {
 #[test]
 fn query_prefetches_its_leaves() {
     for seed in 0..40 {
-        let (mut node, mut rng) = (EvictedKv::new(), Rng::new(seed));
+        let mut node = EvictedKv::new();
+        let mut rng = Rng::new(seed);
         let lease = Query::Lease { lease: LEASE, keys: true, from: key(2_000) };
         node.query(&if seed == 0 { lease } else { Query::Range(random_range(&mut rng)) });
     }
@@ -123,7 +130,8 @@ fn query_prefetches_its_leaves() {
 
 /// Runs one step of a scan that starts at the key `from`. Returns the number of visited keys and the continuation key.
 fn scan_step(view: &ReadView, from: &[u8]) -> (u64, Option<Vec<u8>>) {
-    let (params, mut key_count) = (RangeParams { revision: u64::MAX, ..Default::default() }, 0);
+    let params = RangeParams { revision: u64::MAX, ..Default::default() };
+    let mut key_count = 0;
     let next_key = view.scan((from, &[0]), &params, &mut view.visit_budget(VISITS_PER_TURN), |_, _| {
         key_count += 1;
         true
@@ -134,7 +142,8 @@ fn scan_step(view: &ReadView, from: &[u8]) -> (u64, Option<Vec<u8>>) {
 #[test]
 fn read_view_scans_in_short_steps_and_retains_no_leaf() {
     let view = EvictedKv::new().kv.read_view();
-    let (mut next, mut key_count) = (Some(Vec::new()), 0);
+    let mut next = Some(Vec::new());
+    let mut key_count = 0;
     while let Some(from) = next {
         let (step_count, next_key) = scan_step(&view, &from);
         assert!(step_count < VISITS_PER_TURN as u64 / 10);
@@ -172,9 +181,11 @@ fn denied_write_prefetches_no_leaves() {
 fn compare_with_resident(count: u64, value_bytes: usize, op: &Op, should_prefetch: bool) {
     let EvictedKv { kv, disk } = EvictedKv::with_keys(count, value_bytes);
     let payload = op.clone().encode();
-    let (ctx, command) = (at_level(crate::level::FEATURE_LEVEL), command(WRITE, &payload));
+    let ctx = at_level(crate::level::FEATURE_LEVEL);
+    let command = command(WRITE, &payload);
     let results = [kv, EvictedKv::resident_kv(count, value_bytes)].map(|mut kv| {
-        let (mut effects, mut progress) = (Effects::new(true), Progress::Pending);
+        let mut effects = Effects::new(true);
+        let mut progress = Progress::Pending;
         while progress == Progress::Pending {
             let mut requests = PrefetchSet::new();
             if should_prefetch {

@@ -17,7 +17,9 @@ fn kv_with_keys(count: u32) -> Kv {
 
 /// Reads a range page by page, as a client would. Returns the records, the total count and the number of pages.
 fn read_all_pages(kv: &Kv, mut range: Range) -> (Vec<ModelRecord>, u64, u32) {
-    let (mut records, mut count, mut page_count) = (Vec::new(), 0, 0);
+    let mut records = Vec::new();
+    let mut count = 0;
+    let mut page_count = 0;
     loop {
         let bytes = read(kv, &Query::Range(range.clone()));
         let reply = decode_reply(&bytes);
@@ -111,7 +113,9 @@ fn a_long_deletion_takes_several_turns_but_appears_atomic() {
     query_history(&kv, 0);
     let op = Op::Delete(Delete { key: key(100), end: key(2_500), flags: flag::PREV_KV });
     let payload = op.clone().encode();
-    let (revision, mut effects, mut turns) = (kv.revision(), Effects::new(true), 1);
+    let revision = kv.revision();
+    let mut effects = Effects::new(true);
+    let mut turns = 1;
     while kv.apply(&ApplyContext::default(), &command(WRITE, &payload), &mut effects) == Progress::Pending {
         turns += 1;
         assert_eq!(read_all_pages(&kv, full_range(0)).0.len(), 2_600, "a partial deletion is visible");
@@ -127,7 +131,8 @@ fn a_long_deletion_takes_several_turns_but_appears_atomic() {
 }
 
 fn expected_record(n: u32) -> ModelRecord {
-    let (mod_revision, value) = (u64::from(n) + 2, n.to_le_bytes().into());
+    let mod_revision = u64::from(n) + 2;
+    let value = n.to_le_bytes().into();
     ModelRecord { key: key(n), value, mod_revision, create_revision: mod_revision, version: 1, lease: 0 }
 }
 
@@ -159,7 +164,8 @@ fn a_lease_with_many_keys_ends_in_one_revision() {
     }
     let revision = kv.revision();
     query_history(&kv, 0);
-    let (mut effects, mut turns) = (Effects::new(true), 1);
+    let mut effects = Effects::new(true);
+    let mut turns = 1;
     while kv.apply(&ApplyContext::default(), &command(EXPIRE, &5u64.to_le_bytes()), &mut effects) == Progress::Pending {
         turns += 1;
         // While the expiry is unfinished, the query must not return the remaining keys as a complete list.
@@ -185,7 +191,8 @@ fn deletions_and_large_updates_report_the_work_of_their_last_turn() {
         assert!(effects.work > 200 * work::RECORD_COST, "lease {lease}: {}", effects.work);
     }
     let mut update = |key: &[u8], value: &[u8]| {
-        let (put, mut payload) = (PutRef { key, value, ..PutRef::default() }, Vec::new());
+        let put = PutRef { key, value, ..PutRef::default() };
+        let mut payload = Vec::new();
         GuardedPut { put, revision: 0, get_on_failure: true }.write(&mut payload);
         apply_kind(&mut kv, UPDATE, &payload).work
     };
@@ -199,7 +206,10 @@ fn history_is_returned_in_slices_without_gaps_or_duplicates() {
     let mut kv = kv_with_keys(1_700);
     apply(&mut kv, &Op::Delete(delete_all()));
     apply(&mut kv, &put("last", ""));
-    let (mut revision, mut sub_revision, mut events, mut steps) = (1, 0, Vec::new(), 0);
+    let mut revision = 1;
+    let mut sub_revision = 0;
+    let mut events = Vec::new();
+    let mut steps = 0;
     loop {
         let request = HistoryQuery { key: vec![0], end: vec![0], revision, sub_revision, flags: 0 };
         let bytes = read(&kv, &Query::HistoryQuery(request));
@@ -248,7 +258,8 @@ fn compaction_applies_immediately_and_frees_incrementally() {
 fn watch_started_mid_write_resyncs_from_history() {
     let mut kv = kv_with_keys(3_000);
     let payload = Op::Delete(delete_all()).encode();
-    let (command, mut effects) = (command(WRITE, &payload), Effects::default());
+    let command = command(WRITE, &payload);
+    let mut effects = Effects::default();
     assert_eq!(kv.apply(&ApplyContext::default(), &command, &mut effects), Progress::Pending);
     query_history(&kv, 0);
     while kv.apply(&ApplyContext::default(), &command, &mut effects) == Progress::Pending {}

@@ -17,7 +17,8 @@ fn single_step_txn(step: Step) -> Op {
 #[test]
 fn a_write_over_the_quota_raises_the_alarm() {
     let policy = StoragePolicy { quota: 20_000, member: 77, retention: Retention::All };
-    let (mut kv, mut replica) = (Kv::new(), Kv::new());
+    let mut kv = Kv::new();
+    let mut replica = Kv::new();
     for kv in [&mut kv, &mut replica] {
         assert_eq!(maintain(kv, &MaintenanceOp::SetPolicy(policy)), (Status::Ok, vec![]));
     }

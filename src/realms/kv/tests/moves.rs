@@ -31,7 +31,8 @@ fn following_kv() -> Kv {
 
 /// The encoded changes after `revision`, each with its revision and sub-revision.
 fn changes_after(kv: &Kv, revision: u64) -> Vec<((u64, u32), Vec<u8>)> {
-    let (view, mut all_changes) = (kv.read_view(), Vec::new());
+    let view = kv.read_view();
+    let mut all_changes = Vec::new();
     view.walk(&mut view.walk_after(revision), &mut { usize::MAX }, |change| {
         all_changes.push((change.revision, Vec::new()));
         put_change(change, &mut all_changes.last_mut().unwrap().1);
@@ -40,7 +41,8 @@ fn changes_after(kv: &Kv, revision: u64) -> Vec<((u64, u32), Vec<u8>)> {
 }
 
 fn follow_put(after: u64, revision: u64) -> MoveOp {
-    let (mut changes, key) = (Vec::new(), revision.to_be_bytes());
+    let mut changes = Vec::new();
+    let key = revision.to_be_bytes();
     let record = Record { create_revision: revision, version: 1, ..Record::from_key(&key) };
     put_change(&KeyChange::new((revision, 0), record), &mut changes);
     MoveOp::Follow { after: (after, 0), changes, complete_revision: revision }
@@ -49,7 +51,9 @@ fn follow_put(after: u64, revision: u64) -> MoveOp {
 #[test]
 fn split_revision_is_never_partially_visible() {
     for seed in 0..20 {
-        let (mut rng, mut source, mut copy) = (Rng::new(seed), Kv::new(), following_kv());
+        let mut rng = Rng::new(seed);
+        let mut source = Kv::new();
+        let mut copy = following_kv();
         for _ in 0..150 {
             let model = Model { revision: source.revision(), ..Model::default() };
             let op = random_op(&mut rng, &model);
@@ -58,7 +62,8 @@ fn split_revision_is_never_partially_visible() {
             }
         }
         let all_changes = changes_after(&source, 1);
-        let (mut rest, mut after) = (&all_changes[..], (1, 0));
+        let mut rest = &all_changes[..];
+        let mut after = (1, 0);
         while !rest.is_empty() {
             let (part, remainder) = rest.split_at(rng.between(1, 4).min(rest.len() as u64) as usize);
             rest = remainder;
@@ -68,7 +73,8 @@ fn split_revision_is_never_partially_visible() {
             after = (next_position.0 - 1, next_position.1);
             copy = if rng.chance(0.2) { reload(&mut copy) } else { copy };
             let query_at = |revision| Query::Range(Range { key: vec![0], end: vec![0], revision, ..Range::default() });
-            let (actual, expected) = (read(&copy, &query_at(0)), read(&source, &query_at(after.0)));
+            let actual = read(&copy, &query_at(0));
+            let expected = read(&source, &query_at(after.0));
             assert_eq!(decode_reply(&actual).body, decode_reply(&expected).body, "seed {seed}");
         }
         assert_eq!((changes_after(&copy, 1), &copy.move_state.verification), (all_changes, &None), "seed {seed}");
@@ -111,8 +117,8 @@ fn permissions_are_checked_before_forwarding_a_write() {
         AuthSnapshot { enabled: true, revision: 5, users: vec![("ann".into(), Vec::new(), vec!["r".into()])], roles };
     apply_all_ok(&mut kv, [MoveOp::SetAuth { users, secret: [1; 32] }]);
     let mut write = |key: &str| {
-        let (envelope, payload) =
-            (Envelope { kind: WRITE, principal: 1, ..Envelope::default() }, put(key, "1").encode());
+        let envelope = Envelope { kind: WRITE, principal: 1, ..Envelope::default() };
+        let payload = put(key, "1").encode();
         let (effects, _) = apply_all_turns(&mut kv, ApplyContext::default(), Command { envelope, payload: &payload });
         let reply = decode_reply(&effects.reply);
         let request = ForwardedRequest::parse(reply.body);

@@ -57,7 +57,8 @@ fn a_transaction_checks_its_lease_once_instead_of_per_key() {
 fn a_lease_check_with_many_permissions_takes_several_turns() {
     let keys = numbered_keys(5 * VISITS_PER_TURN);
     let mut kv = kv_with_permissions(keys.iter().map(|key| (key.clone(), Vec::new())), &keys);
-    let (first_key, last_key) = (&keys[0], keys.last().unwrap());
+    let first_key = &keys[0];
+    let last_key = keys.last().unwrap();
     let encode_update = |lease| {
         let put = PutRef { key: first_key, lease, ..PutRef::default() };
         let mut payload = Vec::new();
@@ -87,7 +88,8 @@ fn a_lease_check_with_many_permissions_takes_several_turns() {
 fn a_lease_check_that_fits_into_one_turn_counts_as_work() {
     let keys = numbered_keys(VISITS_PER_TURN / 2);
     let mut kv = kv_with_permissions(keys.iter().map(|key| (key.clone(), Vec::new())), &keys);
-    let (put, mut update) = (PutRef { key: &keys[0], lease: LEASE, ..PutRef::default() }, Vec::new());
+    let put = PutRef { key: &keys[0], lease: LEASE, ..PutRef::default() };
+    let mut update = Vec::new();
     GuardedPut { put, revision: 0, get_on_failure: false }.write(&mut update);
     let renewal = [LEASE, u64::from(USER)].map(u64::to_le_bytes).concat();
     for (kind, payload) in [(WRITE, &leased_put(&keys[0]).encode()), (UPDATE, &update), (RENEW, &renewal)] {
@@ -148,13 +150,18 @@ fn keep_alive_does_not_renew_with_auth_enabled() {
 #[test]
 fn a_plain_put_equals_its_write() {
     let new_kv = || kv_with_permissions([(b"k/".to_vec(), b"k0".to_vec())].into_iter(), &numbered_keys(1));
-    let (mut put_kv, mut write_kv, mut rng) = (new_kv(), new_kv(), Rng::new(1));
+    let mut put_kv = new_kv();
+    let mut write_kv = new_kv();
+    let mut rng = Rng::new(1);
     assert_eq!(query_history(&put_kv, 0), query_history(&write_kv, 0));
-    let (long_key, level) = ([b'k'; 65_535], crate::level::STORAGE_LEVEL);
+    let long_key = [b'k'; 65_535];
+    let level = crate::level::STORAGE_LEVEL;
     for _ in 0..300 {
-        let (key, principal) = (*rng.pick(&[&b""[..], b"k/000000", b"k/a", b"other", &long_key]), rng.below(4) as u32);
+        let key = *rng.pick(&[&b""[..], b"k/000000", b"k/a", b"other", &long_key]);
+        let principal = rng.below(4) as u32;
         let put = PutRef { key, value: &long_key[..rng.below(3) as usize], ..PutRef::default() };
-        let (put, mut payload) = (ops::PlainPut::new(put, level).unwrap(), Vec::new());
+        let put = ops::PlainPut::new(put, level).unwrap();
+        let mut payload = Vec::new();
         put.write(&mut payload);
         let run = |kv: &mut Kv, kind, payload: &[u8]| {
             let envelope = Envelope { kind, principal, ..Envelope::default() };

@@ -26,7 +26,9 @@ fn watch(kv: &Kv, mut query: HistoryQuery) -> Vec<(ModelRecord, Option<ModelReco
 }
 
 fn export(kv: &Kv) -> Vec<String> {
-    let (view, mut cursor, mut changes) = (kv.read_view(), HistoryCursor::default(), Vec::new());
+    let view = kv.read_view();
+    let mut cursor = HistoryCursor::default();
+    let mut changes = Vec::new();
     while !view.walk(&mut cursor, &mut 7, |change| changes.push(format!("{:?} {:?}", change.revision, change.record))) {
     }
     changes
@@ -35,14 +37,19 @@ fn export(kv: &Kv) -> Vec<String> {
 #[test]
 fn random_operations_have_the_same_results() {
     for seed in 0..100 {
-        let (mut rng, threshold) = (Rng::new(seed), seed as u32 % 3);
-        let (mut kv, mut plain_kv, mut model) = (Kv::new(), Kv::new(), Model { level: 2, ..Model::new() });
+        let mut rng = Rng::new(seed);
+        let threshold = seed as u32 % 3;
+        let mut kv = Kv::new();
+        let mut plain_kv = Kv::new();
+        let mut model = Model { level: 2, ..Model::new() };
         let mut has_had_tombstones = false;
         for step in 0..300 {
             let op = random_op(&mut rng, &model);
-            let (label, payload) = (format!("seed {seed}, step {step}: {op:?}"), op.clone().encode());
+            let label = format!("seed {seed}, step {step}: {op:?}");
+            let payload = op.clone().encode();
             // Only the etcd door lets a transaction change a key twice, which `check_history` does not expect.
-            let (write, is_native) = (Write::open(&payload).unwrap(), seed % 2 == 0);
+            let write = Write::open(&payload).unwrap();
+            let is_native = seed % 2 == 0;
             if write.check_for_etcd().is_err() || is_native && write.check().is_err() {
                 continue;
             }

@@ -10,9 +10,11 @@ const STEP_VISITS: usize = 1_000;
 pub fn check_walk(kv: &Kv, model: &Model) {
     let mut expected = clone_records(&model.records_in(b"\0", b"\0", model.compacted));
     expected.extend(clone_records(model.events(model.compacted + 1)));
-    let (view, mut cursor) = (kv.read_view(), HistoryCursor::default());
+    let view = kv.read_view();
+    let mut cursor = HistoryCursor::default();
     for _ in 0..2 {
-        let (mut records, mut last_revision) = (Vec::new(), (0, 0));
+        let mut records = Vec::new();
+        let mut last_revision = (0, 0);
         let mut check = |change: &KeyChange<'_>| {
             assert!(std::mem::replace(&mut last_revision, change.revision) < change.revision);
             records.push(to_model_record(change.record));
@@ -34,7 +36,9 @@ pub fn check_walk(kv: &Kv, model: &Model) {
         let put = (record.version > 0).then_some((change.revision.0, change.replaced_at));
         (record, put)
     };
-    let (mut ordered, mut unordered, mut unordered_cursor) = (Vec::new(), Vec::new(), UnorderedCursor::default());
+    let mut ordered = Vec::new();
+    let mut unordered = Vec::new();
+    let mut unordered_cursor = UnorderedCursor::default();
     while !view.walk(&mut cursor, &mut 7, |change| ordered.push(describe(change))) {}
     while !view.walk_unordered(&mut unordered_cursor, |number, change| {
         unordered.push(((number, change.revision.1), describe(change)))
@@ -61,7 +65,9 @@ fn step_size_is_limited_in_bytes() {
     write(&mut kv, 0..40, 300_000);
     compact(&mut kv);
     write(&mut kv, 20..60, 300_000);
-    let (view, mut cursor, mut is_done) = (kv.read_view(), HistoryCursor::default(), false);
+    let view = kv.read_view();
+    let mut cursor = HistoryCursor::default();
+    let mut is_done = false;
     while !is_done {
         let mut bytes = 0;
         is_done = view.walk(&mut cursor, &mut { STEP_VISITS }, |change| bytes += change.record.value.len());
@@ -72,7 +78,8 @@ fn step_size_is_limited_in_bytes() {
 /// Checks that no step takes a large share of a walk's time. Repeats the walk and uses each step's shortest duration, because the
 /// thread can be preempted at any moment.
 fn assert_even_steps(kv: &Kv) {
-    let (view, mut step_durations) = (kv.read_view(), Vec::new());
+    let view = kv.read_view();
+    let mut step_durations = Vec::new();
     for _ in 0..5 {
         let mut cursor = HistoryCursor::default();
         for step in 0.. {
@@ -85,7 +92,8 @@ fn assert_even_steps(kv: &Kv) {
             }
         }
     }
-    let (longest_time, total_time) = (*step_durations.iter().max().unwrap(), step_durations.iter().sum::<Duration>());
+    let longest_time = *step_durations.iter().max().unwrap();
+    let total_time = step_durations.iter().sum::<Duration>();
     assert!(
         longest_time < total_time / 20,
         "one of {} slices takes {longest_time:?} of {total_time:?}",

@@ -55,7 +55,8 @@ impl Store {
         tombstone: &Tombstone,
         range: ScanRange<'_>,
     ) -> impl Iterator<Item = Vec<u8>> + use<'a> {
-        let ([start, end], table) = (entry_bounds(tombstone, range), &self.tables[META]);
+        let [start, end] = entry_bounds(tombstone, range);
+        let table = &self.tables[META];
         let entries: Box<dyn Iterator<Item = _>> = match range.reverse {
             true => Box::new(table.descend(Bound::Excluded(&end))),
             false => Box::new(table.ascend(Bound::Included(&start))),

@@ -71,7 +71,8 @@ impl<'a> LogReader<'a> {
         }
         let mut reader = Reader::new(bytes);
         let header_error = |error| ImportError::malformed(0, error);
-        let (magic, version) = (reader.i32().map_err(header_error)?, reader.i32().map_err(header_error)?);
+        let magic = reader.i32().map_err(header_error)?;
+        let version = reader.i32().map_err(header_error)?;
         reader.i64().map_err(header_error)?;
         if magic != MAGIC {
             return Err(ImportError::new(0, "not a ZooKeeper log: the file does not begin with ZKLG"));
@@ -112,7 +113,9 @@ fn parse_entry(body: &[u8]) -> jute::Result<Entry<'_>> {
     let mut reader = Reader::new(body);
     let session = reader.i64()?;
     reader.i32()?;
-    let (zxid, time, kind) = (reader.i64()?, reader.i64()?, reader.i32()?);
+    let zxid = reader.i64()?;
+    let time = reader.i64()?;
+    let kind = reader.i32()?;
     let txn = match kind {
         op::MULTI => {
             let parts = (0..reader.count(8)?).map(|_| {
@@ -137,7 +140,8 @@ fn parse_txn<'a>(kind: i32, reader: &mut Reader<'a>, is_in_multi: bool) -> jute:
     let path = |reader: &mut Reader<'a>| reader.bytes().map(Option::unwrap_or_default);
     Ok(match kind {
         op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => {
-            let (path, data) = (path(reader)?, reader.bytes()?);
+            let path = path(reader)?;
+            let data = reader.bytes()?;
             let acl = acl_or_open(reader.acl_vector()?);
             let is_ephemeral = matches!(kind, op::CREATE | op::CREATE2) && reader.bool()?;
             // ZooKeeper releases before 3.4 did not write the parent's cversion.

@@ -39,7 +39,8 @@ pub fn read(bytes: &[u8], zxid: i64) -> Result<ImportState, ImportError> {
     cursor.i64()?;
     let mut state = ImportState { zxid, ..ImportState::default() };
     for _ in 0..cursor.i32()? {
-        let (id, timeout_ms) = (cursor.i64()?, cursor.i32()?);
+        let id = cursor.i64()?;
+        let timeout_ms = cursor.i32()?;
         state.sessions.insert(id, timeout_ms);
     }
     let mut acls: BTreeMap<i64, Rc<[u8]>> = BTreeMap::new();
@@ -109,7 +110,8 @@ impl<'a> Cursor<'a> {
     /// Verifies a seal: the checksum of all preceding bytes, including earlier seals.
     fn verify_seal(&mut self) -> Result<(), ImportError> {
         let offset = self.offset();
-        let (checksum, end_marker) = (self.i64()?, self.read(Reader::bytes)?);
+        let checksum = self.i64()?;
+        let end_marker = self.read(Reader::bytes)?;
         if end_marker != Some(b"/") {
             return Err(ImportError::new(offset, "the checksum is missing"));
         }

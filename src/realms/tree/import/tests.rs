@@ -33,13 +33,15 @@ fn replay_is_idempotent() {
     };
     let mut first_state = ImportState::empty();
     replay(&mut first_state);
-    let (parent, ephemeral) = (node(&first_state, "/a"), node(&first_state, "/a/e"));
+    let parent = node(&first_state, "/a");
+    let ephemeral = node(&first_state, "/a/e");
     assert_eq!((parent.cversion, parent.pzxid, parent.czxid), (3, 9, 2));
     assert_eq!((ephemeral.owner, ephemeral.ctime, first_state.zxid, first_state.applied_txns), (7, 1003, 9, 9));
     assert!(!first_state.nodes.contains_key(&b"/a/d"[..]), "a part of it failed");
 
     // Replay the log again, on a fuzzy snapshot that claims zxid 0 but already contains all transactions.
-    let (nodes, sessions) = (first_state.nodes.clone(), first_state.sessions.clone());
+    let nodes = first_state.nodes.clone();
+    let sessions = first_state.sessions.clone();
     let mut second_state = ImportState { nodes, sessions, ..ImportState::default() };
     replay(&mut second_state);
     assert_eq!(second_state.nodes, first_state.nodes);

@@ -99,7 +99,9 @@ impl Tree {
     ) -> Result<bool, i32> {
         let path = request.target.path.ok_or(code::MARSHALLING_ERROR)?;
         let parent = self.authorized_node(path, perm::READ, ids)?;
-        let (mut key, mut child_path, mut result) = (Vec::new(), Vec::new(), Ok(()));
+        let mut key = Vec::new();
+        let mut child_path = Vec::new();
+        let mut result = Ok(());
         let is_full = |cursor: &QueryCursor| cursor.count == u64::from(request.limit);
         for (column, prefix) in request.scans(path).into_iter().skip(cursor.finished_scans) {
             // Each scan starts a new vector, except that all `Paths` scans share one.

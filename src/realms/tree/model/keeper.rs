@@ -26,7 +26,8 @@ impl Model {
             listed.iter().for_each(|(path, _)| out.put_bytes(path));
             return listed.iter().try_for_each(|(_, node)| check_acl(&node.acl, perm::READ, ids));
         }
-        let (_watch, filter) = (options.bool()?, options.byte()?);
+        let _watch = options.bool()?;
+        let filter = options.byte()?;
         let [has_stats, has_data] =
             [(); 2].map(|()| opcode == op::LIST_WITH_DATA && options.bool().unwrap_or_default());
         listed.retain(|(child, _)| paths::split(child).0 == super::key(path));

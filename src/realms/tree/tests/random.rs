@@ -76,7 +76,8 @@ fn check_consistency(world: &World) {
     let mut node_count = 1;
     let mut stack = vec!["/".to_string()];
     while let Some(path) = stack.pop() {
-        let (stat, mut children) = (world.tree.store.node(path.as_bytes()).unwrap().stat(), Vec::new());
+        let stat = world.tree.store.node(path.as_bytes()).unwrap().stat();
+        let mut children = Vec::new();
         let add_child = |name: &[u8]| children.push(String::from_utf8_lossy(name).into_owned());
         assert!(world.tree.store.children(
             path.as_bytes(),

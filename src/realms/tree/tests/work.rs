@@ -73,7 +73,9 @@ fn a_multi_does_not_count_the_usage_of_a_quota_without_limit() {
 /// Lists the children of `/t` `times` times in one `multiRead`, in short turns. `filter` is 1 for persistent and 2 for ephemeral
 /// children. Returns the response's error code.
 fn list_repeatedly(world: &World, filter: u8, times: usize) -> i32 {
-    let (mut record, mut query, mut out) = (Vec::new(), Vec::new(), Vec::new());
+    let mut record = Vec::new();
+    let mut query = Vec::new();
+    let mut out = Vec::new();
     for _ in 0..times {
         multi::write_header(op::FILTERED_LIST, -1, &mut record);
         record.extend([read_record("/t"), vec![filter]].concat());
@@ -89,7 +91,8 @@ fn list_repeatedly(world: &World, filter: u8, times: usize) -> i32 {
 
 #[test]
 fn a_multi_read_does_not_scan_without_limit() {
-    let (world, ephemeral_only) = (world_with_tree(0, 2000), 2);
+    let world = world_with_tree(0, 2000);
+    let ephemeral_only = 2;
     assert_eq!(list_repeatedly(&world, ephemeral_only, 10), code::OK);
     assert_eq!(list_repeatedly(&world, ephemeral_only, 300), code::SYSTEM_ERROR);
 }
@@ -112,7 +115,8 @@ fn a_multi_read_does_not_repeat_a_large_znode_without_limit() {
 /// query must tolerate.
 #[test]
 fn a_part_of_a_multi_read_can_fail_in_a_later_turn() {
-    let (mut world, persistent_only) = (world_with_tree(0, 300), 1);
+    let mut world = world_with_tree(0, 300);
+    let persistent_only = 1;
     let hidden_child = create_record("/t/z", b"", &encode_acl(acl::perm::WRITE, "world", "anyone"), 0);
     assert_eq!(world.apply_request(op::CREATE, &hidden_child).0, code::OK);
     assert_eq!(list_repeatedly(&world, persistent_only, 1), code::OK);

@@ -74,7 +74,8 @@ impl World {
         self.ctx.index = self.ctx.index.next();
         self.ctx.wall_ms += 1;
         let envelope = Envelope { kind, session: self.session, origin: self.origin, ..Envelope::default() };
-        let (command, mut effects) = (Command { envelope, payload }, Effects::new(true));
+        let command = Command { envelope, payload };
+        let mut effects = Effects::new(true);
         let mut progress = Progress::Pending;
         while progress == Progress::Pending {
             if let Some(disk) = &self.disk {
@@ -144,7 +145,8 @@ impl World {
     }
 
     pub fn query(&self, opcode: i32, record: &[u8]) -> Reply {
-        let (mut query, mut out) = (Vec::new(), Vec::new());
+        let mut query = Vec::new();
+        let mut out = Vec::new();
         Query { session: self.session, ids: self.ids.bytes(), opcode, record }.write(&mut query);
         // Give a precheck the smallest budget per turn, to test that it resumes correctly.
         let visits = if opcode == internal_op::PRECHECK { 1 } else { usize::MAX };
@@ -230,7 +232,9 @@ pub fn multi_errors(body: &[u8]) -> Vec<i32> {
     let mut reader = Reader::new(body);
     let mut errors = Vec::new();
     loop {
-        let (opcode, is_done, err) = (reader.i32().unwrap(), reader.bool().unwrap(), reader.i32().unwrap());
+        let opcode = reader.i32().unwrap();
+        let is_done = reader.bool().unwrap();
+        let err = reader.i32().unwrap();
         if is_done {
             return errors;
         }

@@ -116,7 +116,8 @@ impl Clients {
         if let Some(slot) = self.slots[connection].filter(|slot| !is_raw && self.server.node.is_open(*slot)) {
             return slot;
         }
-        let (slot, protocol) = (self.sequence, self.target.protocol(connection));
+        let slot = self.sequence;
+        let protocol = self.target.protocol(connection);
         // The gateway rejects client certificates if authentication is on.
         let is_anonymous = connection >= CONNECTIONS / 2 || protocol == Protocol::Gateway;
         self.play(Event::Connect { slot, protocol, is_anonymous });
@@ -129,8 +130,10 @@ impl Clients {
 
     fn execute(&mut self, record: Record<'_>) {
         self.sequence += 1;
-        let (Record { connection, action, body }, (argument, rest)) = (record, record.argument());
-        let (protocol, sequence) = (self.target.protocol(connection), self.sequence);
+        let Record { connection, action, body } = record;
+        let (argument, rest) = record.argument();
+        let protocol = self.target.protocol(connection);
+        let sequence = self.sequence;
         let slot = self.connect(connection, action == HANDSHAKE || (action, protocol) == (WRAPPED, Protocol::Zk));
         let bytes = match (action, protocol) {
             (CLOSE, _) => return self.play(Event::Close { slot }),

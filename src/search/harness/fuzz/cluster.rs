@@ -144,7 +144,8 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn new(size: usize) -> Cluster {
-        let (members, now) = (Membership::new((0..size).map(member).collect()), Nanos::from_millis(1000));
+        let members = Membership::new((0..size).map(member).collect());
+        let now = Nanos::from_millis(1000);
         let start_process = |index| {
             let mut ports = MemoryPorts::default();
             ports.now = now;
@@ -191,7 +192,8 @@ impl Cluster {
     }
 
     pub fn connect(&mut self, ends: [Option<usize>; 2]) -> u32 {
-        let (slot, from) = (self.connections.len() as u32, address(ends[CALLER].unwrap_or(9)));
+        let slot = self.connections.len() as u32;
+        let from = address(ends[CALLER].unwrap_or(9));
         self.connections.insert(slot, Connection { ends, ..Connection::default() });
         self.notify(slot, CALLEE, |conn| NetEvent::Accepted { conn, listener: Listener::PEERS, from, identity: None });
         slot
@@ -221,7 +223,8 @@ impl Cluster {
     /// Carries out the dials, sends and closes that a process has requested. Returns whether there were any.
     fn transmit(&mut self, index: usize) -> bool {
         let ports = &mut self.processes[index].ports;
-        let (dials, sends) = (std::mem::take(&mut ports.dials), std::mem::take(&mut ports.sends));
+        let dials = std::mem::take(&mut ports.dials);
+        let sends = std::mem::take(&mut ports.sends);
         let closed_conns = ports.closed_conns.replace(Vec::new()).unwrap_or_default();
         let is_busy = dials.len() + sends.len() + closed_conns.len() > 0;
         for (token, to) in dials {

@@ -44,7 +44,9 @@ pub fn frame(protocol: Protocol, index: u32, body: &[u8]) -> Vec<u8> {
 /// index is out of range, the message goes to the stream of an earlier request. `headers` has lines of the form `name value`.
 pub fn grpc_frames(index: u32, headers: &[u8], body: &[u8]) -> Vec<u8> {
     let (&selector, message) = body.split_first().unwrap_or((&0, &[]));
-    let (mut out, mut stream, mut flags) = (Vec::new(), 2 * index - 1, 0);
+    let mut out = Vec::new();
+    let mut stream = 2 * index - 1;
+    let mut flags = 0;
     if let Some((method, service, name)) = METHODS.get(usize::from(selector)) {
         let default_headers =
             format!(":method POST\n:scheme http\n:path /{service}/{name}\ncontent-type application/grpc\n");
@@ -68,7 +70,8 @@ pub fn http2_frames(sequence: u32, headers: &[u8], content: &[u8]) -> Vec<u8> {
 }
 
 fn http2_headers(stream: u32, lines: &[u8]) -> Vec<u8> {
-    let (mut out, mut block) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut block = Vec::new();
     for (name, value) in lines.split(|byte| *byte == b'\n').filter_map(|line| split_once(line, b" ")) {
         hpack::put_header(&mut block, (0, name), value);
     }
@@ -115,7 +118,9 @@ pub fn restore_request(records: &[u8]) -> Vec<u8> {
 
 /// Encodes a request that writes a value of `size` bytes to the key `a/{sequence}`. The gateway and DNS get an empty request.
 pub fn large_write(protocol: Protocol, sequence: u32, size: usize) -> Vec<u8> {
-    let (key, value, mut out) = (format!("a/{sequence}"), "v".repeat(size), Vec::new());
+    let key = format!("a/{sequence}");
+    let value = "v".repeat(size);
+    let mut out = Vec::new();
     match protocol {
         Protocol::Native => {
             let ops = vec![Op::Put(Put { key: key.into(), value: value.into(), lease: 0, flags: 0 })];
@@ -145,7 +150,8 @@ fn random_dictionary(is_consul: bool, rng: &mut Rng) -> Dictionary {
 }
 
 pub fn random_request(protocol: Protocol, rng: &mut Rng) -> Vec<u8> {
-    let (dict, mut out) = (random_dictionary(protocol == Protocol::Consul, rng), Vec::new());
+    let dict = random_dictionary(protocol == Protocol::Consul, rng);
+    let mut out = Vec::new();
     protocol.client(rng.chance(0.2)).write_call(rng, &dict, &mut out);
     out
 }
@@ -155,7 +161,8 @@ pub fn random_body(protocol: Protocol, rng: &mut Rng) -> Vec<u8> {
         Protocol::Native | Protocol::Zk => random_request(protocol, rng).split_off(4),
         Protocol::Dns => random_request(protocol, rng).split_off(2),
         Protocol::Etcd | Protocol::Http2 => {
-            let (dict, index) = (random_dictionary(false, rng), rng.below(METHODS.len() as u64) as usize);
+            let dict = random_dictionary(false, rng);
+            let index = rng.below(METHODS.len() as u64) as usize;
             [vec![index as u8], etcd::random_message(etcd::layout_of(METHODS[index].0), rng, &dict)].concat()
         }
         Protocol::Gateway | Protocol::Consul => {

@@ -57,8 +57,10 @@ pub fn encode(message: &Msg) -> Vec<u8> {
 /// Returns a message with a valid batch that continues the receiver's log. Bits 0 to 2 of `mode` are the batch's flags, bit 3
 /// raises the epoch, and bit 4 selects `BatchResponse` instead of `Append`.
 pub fn next_batch(receiver: &Replica, mode: u8, commands: &[u8]) -> Msg {
-    let (last_index, mut builder) = (receiver.last_index(), BatchBuilder::default());
-    let (epoch, index) = (Epoch(receiver.promised().0 + u64::from(mode >> 3 & 1)), Index(last_index.0 + 1));
+    let last_index = receiver.last_index();
+    let mut builder = BatchBuilder::default();
+    let epoch = Epoch(receiver.promised().0 + u64::from(mode >> 3 & 1));
+    let index = Index(last_index.0 + 1);
     let position = |batch: &Batch| LogPosition { index: last_index, epoch: batch.epoch(), chain: batch.chain() };
     let prev = receiver.batch(last_index).map(position).unwrap_or_default();
     builder.push(&commands[..commands.len() / 16 * 16], Command::decode_all(commands).count() as u32);
@@ -74,7 +76,8 @@ pub fn random_command(rng: &mut Rng) -> Vec<u8> {
     let target = *rng.pick(&[Target::Native, Target::Zk, Target::Etcd, Target::Consul]);
     let records = [(); 4].map(|()| clients::random_record(target, rng));
     let node = clients::run(target, Options(0), records.iter().filter_map(|bytes| Record::decode(bytes)), || ());
-    let (replica, mut out) = (node.core.order.replica(), Vec::new());
+    let replica = node.core.order.replica();
+    let mut out = Vec::new();
     let batch = replica.batch(Index(replica.last_index().0 - rng.between(1, 2)));
     if let Some(command) = batch.and_then(|batch| Command::decode_all(batch.body()).last()) {
         command.envelope.write(command.payload, &mut out);
@@ -85,7 +88,9 @@ pub fn random_command(rng: &mut Rng) -> Vec<u8> {
 /// Returns a message without its header.
 pub fn random_body(rng: &mut Rng) -> Vec<u8> {
     let random_number = |rng: &mut Rng| *rng.pick(&[0, 0, 0, 1, 1, 1, 2, 3, 4, 5, 9, 1000, u64::MAX]);
-    let (epoch, index, node) = (Epoch(random_number(rng)), Index(random_number(rng)), NodeId(rng.below(5) as u8));
+    let epoch = Epoch(random_number(rng));
+    let index = Index(random_number(rng));
+    let node = NodeId(rng.below(5) as u8);
     let config =
         Membership::new((0..4).filter(|member_index| *member_index == 2 || rng.chance(0.6)).map(member).collect());
     let message = match rng.below(16) {

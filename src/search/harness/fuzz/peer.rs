@@ -144,11 +144,12 @@ impl Execution {
     }
 
     fn act_as_member(&mut self, record: Record<'_>) {
-        let (member_count, (argument, rest)) = (self.cluster.processes.len(), record.argument());
+        let member_count = self.cluster.processes.len();
+        let (argument, rest) = record.argument();
         let from = record.connection % member_count;
         let ends = [Some(from), Some((from + 1) % member_count)];
-        let (link_slot, process) =
-            (self.cluster.open_slots(|other| other == ends).pop(), &mut self.cluster.processes[from]);
+        let link_slot = self.cluster.open_slots(|other| other == ends).pop();
+        let process = &mut self.cluster.processes[from];
         match record.action {
             WAIT => self.wait(argument),
             WRITE => process.write(argument.into()),
@@ -190,7 +191,8 @@ impl Execution {
     }
 
     fn act_as_outsider(&mut self, record: Record<'_>) {
-        let (Record { connection, action, body }, (argument, rest)) = (record, record.argument());
+        let Record { connection, action, body } = record;
+        let (argument, rest) = record.argument();
         if let WRITE | SNAPSHOT | TRANSFER_LEADERSHIP | RESTART = action {
             self.act_as_member(record);
             self.check_agreement();
@@ -248,8 +250,8 @@ impl Execution {
     }
 
     fn handshake(&mut self, connection: usize, hello: Hello, has_key: bool) {
-        let (mut authenticator, mut bytes) =
-            (Authenticator::new(has_key.then(|| KEYS[2].clone()), [9; 32]), Vec::new());
+        let mut authenticator = Authenticator::new(has_key.then(|| KEYS[2].clone()), [9; 32]);
+        let mut bytes = Vec::new();
         authenticator.secrets = Some(SECRETS.clone());
         let hello = authenticator.sign_hello(hello);
         hello.encode(&mut bytes);

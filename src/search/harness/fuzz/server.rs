@@ -60,7 +60,8 @@ pub struct Server {
 impl Server {
     pub fn new(target: Target, options: Options) -> Server {
         PROBES.take();
-        let (zk_config, stats) = (Arc::new(zk_config(options)), Arc::new(zk::ServerStats::new(1)));
+        let zk_config = Arc::new(zk_config(options));
+        let stats = Arc::new(zk::ServerStats::new(1));
         let keys = options.has(POPULATED).then_some((target.protocol(0), 20));
         let setup = Setup { is_quick: true, keys, ..Setup::default() };
         let mut node = Node::with_edge(setup, |core, origin, passwords, channels| {
@@ -119,7 +120,8 @@ impl Server {
 
     /// Renders one of ZooKeeper's admin pages.
     pub fn render_page(&mut self, index: u8) {
-        let (apply, now) = (&self.node.core.apply, self.node.ports.now);
+        let apply = &self.node.core.apply;
+        let now = self.node.ports.now;
         self.stats.observe(&NodeState { now, cluster_view: apply.cluster_view(), machine: apply.machine() });
         let (name, ..) = zk::pages::COMMANDS[usize::from(index) % zk::pages::COMMANDS.len()];
         if zk::pages::needs_listings(name) {
@@ -133,7 +135,8 @@ impl Server {
     /// other bits select the size of the chunks in which `response` arrives.
     pub fn respond_to_probe(&mut self, mode: u8, response: &[u8]) {
         let Some(mut probe) = PROBES.with_borrow_mut(VecDeque::pop_front) else { return };
-        let (mut event, mut parts) = (probe::Event::Started, response.chunks(4096 >> (mode / 4 % 12)));
+        let mut event = probe::Event::Started;
+        let mut parts = response.chunks(4096 >> (mode / 4 % 12));
         for _ in 0..response.len() + 100 {
             event = match (probe.protocol.on_event(event), mode % 4) {
                 (Step::Done(status, output), _) => {

@@ -84,7 +84,8 @@ impl Agent {
                 let listed: BTreeMap<_, _> =
                     rows.map(|(id, row)| (id.clone(), row["Port"].as_u64().unwrap_or(0))).collect();
                 self.is_synced = calls.is_empty();
-                let (name, ports) = (self.name(), &self.ports);
+                let name = self.name();
+                let ports = &self.ports;
                 ensure!(
                     !self.is_synced || listed == *ports,
                     "51: {name} has {ports:?}, but leaves {listed:?} in the catalog"
@@ -129,7 +130,8 @@ impl ProtocolClient for Agent {
         }
         let Some((line, body)) = self.requests.pop_front() else { return Vec::new() };
         let head = format!("{line} HTTP/1.1\r\nHost: consul\r\n{AGENT_HEADER}: {}", self.name());
-        (self.pending, self.conn.waiting_since) = (Some(line), now);
+        self.pending = Some(line);
+        self.conn.waiting_since = now;
         format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).into()
     }
 

@@ -252,7 +252,8 @@ impl CatalogOracle {
             // A session has no `TtlState` if the response to its creation was lost.
             let renewed_at =
                 ttl_state.map(|ttl_state| ttl_state.renewed_at).or(self.first_seen_at.get(id).copied()).unwrap_or(now);
-            let (ttl_ms, age_ms) = (ttl.as_millis(), now.since(renewed_at).as_millis());
+            let ttl_ms = ttl.as_millis();
+            let age_ms = now.since(renewed_at).as_millis();
             ensure!(
                 now <= renewed_at.max(not_before).plus(ttl).plus(DELAY_MAX),
                 "24: {name} {id} with a TTL of {ttl_ms} ms still exists {age_ms} ms after its last renewal"
@@ -280,7 +281,8 @@ impl CatalogOracle {
         let running_servers = self.server_indexes.values().filter(|(_, sampled_at)| now.since(*sampled_at) < DELAY_MAX);
         let min_applied = running_servers.map(|(index, _)| *index).min().unwrap_or(0);
         for (client_id, query) in &mut self.blocked_queries {
-            let (name, seen_index) = (QUERIES[query.query_id].0, query.seen_index);
+            let name = QUERIES[query.query_id].0;
+            let seen_index = query.seen_index;
             let index = self.change_indexes[query.query_id];
             if index <= seen_index || index > min_applied {
                 query.stale_since = None;
@@ -325,7 +327,9 @@ impl CatalogOracle {
             let toggled_at = self.toggled_at.get(&port).copied().unwrap_or(Nanos(0)).max(assigned_at);
             let is_closed = self.closed_ports.contains(&port);
             if (check.status == CRITICAL) != is_closed && now > toggled_at.plus(PROBE_INTERVAL).plus(DELAY_MAX) {
-                let (id, status, elapsed_ms) = (check.id, check.status, now.since(toggled_at).as_millis());
+                let id = check.id;
+                let status = check.status;
+                let elapsed_ms = now.since(toggled_at).as_millis();
                 bail!("O: check {id} is {status}, but its port has had closed={is_closed} for {elapsed_ms} ms");
             }
         }

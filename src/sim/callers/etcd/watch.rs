@@ -99,7 +99,9 @@ impl Watch {
     /// Invariant 30: a watch receives every change once and in order, and no revision is split across responses unless the watch
     /// allows fragments. Returns the number of events.
     pub fn on_events(&mut self, oracle: &ModelOracle, response: WatchResponse) -> Result<u64> {
-        let (model, mut event_count, mut last_revision) = (&oracle.model, 0, 0);
+        let model = &oracle.model;
+        let mut event_count = 0;
+        let mut last_revision = 0;
         for event in response.events {
             let actual = to_record(event.kv.unwrap_or_default());
             let (expected, next_change) = oracle.next_change(self.next_change, |change| self.matches(change));
@@ -114,7 +116,8 @@ impl Watch {
             // Compaction may have removed the previous value.
             let is_compacted = prev_kv.is_none() && actual.mod_revision <= model.compacted + 1;
             if prev_kv.as_ref() != expected_prev && !is_compacted {
-                let (actual, expected) = (abbreviate(&prev_kv), abbreviate(&expected_prev));
+                let actual = abbreviate(&prev_kv);
+                let expected = abbreviate(&expected_prev);
                 bail!("30: an event has the previous value {actual} instead of {expected}");
             }
             event_count += 1;

@@ -105,7 +105,8 @@ impl Reader {
                 wire::put_frame(&mut out, RequestKind::ReadLocal as u8, 1, &query().encode());
             }
             Door::Etcd => {
-                let (key, range_end) = (RANGE_START.into(), RANGE_END.into());
+                let key = RANGE_START.into();
+                let range_end = RANGE_END.into();
                 let request =
                     RangeRequest { key, range_end, serializable: true, count_only: true, ..RangeRequest::default() };
                 out = self.grpc.connect();
@@ -165,7 +166,8 @@ impl Reader {
         let response = take_response(&mut &self.input[..], 1 << 20).ok()?;
         let response = response.filter(|response| matches!(response.status, 200 | 404))?;
         let entries: Value = serde_json::from_slice(&response.body).unwrap_or_default();
-        let (index, value) = (entries[0]["ModifyIndex"].as_u64().unwrap_or(0), entries[0]["Value"].as_str());
+        let index = entries[0]["ModifyIndex"].as_u64().unwrap_or(0);
+        let value = entries[0]["Value"].as_str();
         let result = shared.consul.observe(CONSUL_KEY, index, value.unwrap_or_default(), 0);
         Some(result.and_then(|()| check_at_least("index", index, self.min_progress.consul_index)))
     }
@@ -174,7 +176,8 @@ impl Reader {
         const NO_ERROR: u8 = 0;
         const NO_SUCH_NAME: u8 = 3;
         let header: &[u8; 12] = self.input.get(2..)?.first_chunk()?;
-        let (code, record_count) = (header[3] & 0xf, u16::from_be_bytes([header[6], header[7]]));
+        let code = header[3] & 0xf;
+        let record_count = u16::from_be_bytes([header[6], header[7]]);
         matches!(code, NO_ERROR | NO_SUCH_NAME)
             .then(|| check_at_least("address count", record_count.into(), self.min_progress.has_host.into()))
     }

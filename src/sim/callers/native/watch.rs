@@ -31,7 +31,8 @@ impl Watch {
                 if record.flags & ops::PREV_KV != 0 {
                     let previous_record = model.get_at(record.key, group.revision - 1);
                     if previous_record.is_none_or(|previous_record| **previous_record != to_model_record(record)) {
-                        let (actual, expected) = (abbreviate(&record), abbreviate(&previous_record));
+                        let actual = abbreviate(&record);
+                        let expected = abbreviate(&previous_record);
                         bail!("26: an event has the previous value {actual} instead of {expected}");
                     }
                     continue;

@@ -47,7 +47,9 @@ impl SnapshotConverter {
     }
 
     fn encode_leaves(&mut self, id: PartId, images: Vec<LeafImage>, out: &mut Vec<u8>) {
-        let (mut bytes, mut summaries, mut key) = (Vec::new(), RecordEncoder::default(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut summaries = RecordEncoder::default();
+        let mut key = Vec::new();
         for image in images.into_iter().filter(|image| image.count() > 0) {
             bytes.clear();
             let checksum = image.encode(&mut bytes);
@@ -77,10 +79,12 @@ impl SnapshotConverter {
         }
         let mut manifest = Manifest::default();
         for (realm, table_number, contents) in &loaded_parts {
-            let (id, (count, digest)) = ([*realm, *table_number], contents.count_and_digest());
+            let id = [*realm, *table_number];
+            let (count, digest) = contents.count_and_digest();
             if let LoadedPart::History(history) = contents {
                 for block in history.freeze() {
-                    let (bytes, mut part) = ([block.ends.as_flattened(), &block.bytes].concat(), Vec::new());
+                    let bytes = [block.ends.as_flattened(), &block.bytes].concat();
+                    let mut part = Vec::new();
                     let location = Location { offset: 0, len: bytes.len() as u32, checksum: hash64(&bytes) };
                     Item::Block(HistoryBlock::new(id, &block, self.index, location), &bytes).encode(&mut part);
                     on_part(part)?;

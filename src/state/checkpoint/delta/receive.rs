@@ -256,7 +256,9 @@ impl DeltaReceiver {
             self.queue[index] = QueuedEntry::Empty;
             return Ok(());
         };
-        let (mut kept_summaries, mut key, mut bytes) = (RecordEncoder::default(), Vec::new(), Vec::new());
+        let mut kept_summaries = RecordEncoder::default();
+        let mut key = Vec::new();
+        let mut bytes = Vec::new();
         while let Some(summary) = index::decode_record(&mut summaries, &mut key) {
             if &key[..] >= from && end.is_none_or(|end| &key[..] < end) {
                 kept_summaries.push(&key, summary);

@@ -53,7 +53,8 @@ struct PartPlan {
 
 impl DeltaSender {
     pub fn new(manifest: &[u8], extent_bytes: u64, base_index: u64) -> Result<DeltaSender, CorruptionError> {
-        let (manifest, mut current_part) = (Manifest::decode(manifest)?, PartPlan::default());
+        let manifest = Manifest::decode(manifest)?;
+        let mut current_part = PartPlan::default();
         Item::Header(&Manifest { parts: manifest.parts.clone(), ..Manifest::default() }.encode())
             .encode(&mut current_part.bytes);
         Ok(DeltaSender {
@@ -142,7 +143,8 @@ impl DeltaSender {
 
     /// Ends the current part. Queues its reads if the part was requested, and otherwise discards it.
     fn finish_part(&mut self) {
-        let (mut plan, part_number) = (std::mem::take(&mut self.current_part), self.part_number);
+        let mut plan = std::mem::take(&mut self.current_part);
+        let part_number = self.part_number;
         self.part_number += 1;
         self.visited_entry_count = 0;
         if !self.requested_parts.remove(&part_number) {
@@ -151,7 +153,8 @@ impl DeltaSender {
         plan.gaps.sort_unstable_by_key(|(leaf_ref, _)| leaf_ref.location.offset);
         let mut first_gap = 0;
         for run in plan.gaps.chunk_by(|previous, next| previous.0.location.can_coalesce(next.0.location)) {
-            let (offset, end) = (run[0].0.location.offset, run[run.len() - 1].0.location.end());
+            let offset = run[0].0.location.offset;
+            let end = run[run.len() - 1].0.location.end();
             let tag = ReadTag::Leaves(part_number, first_gap);
             self.reads.push_back(ReadRequest { offset, len: (end - offset) as usize, copy_offset: None, tag });
             first_gap += run.len();

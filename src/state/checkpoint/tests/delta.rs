@@ -5,8 +5,10 @@ use super::*;
 /// Transfers the sender's checkpoint and restarts the receiver from it. Returns the number of bytes sent.
 fn transfer(sender: &Node, receiver: &mut Node, base_index: u64) -> Result<usize, CorruptionError> {
     let new_sender = || DeltaSender::new(&sender.manifest, EXTENT_BYTES, base_index).unwrap();
-    let (mut delta_sender, mut delta_receiver) = (new_sender(), DeltaReceiver::new(&receiver.checkpoint));
-    let (mut next_part, mut sent_bytes) = (0, 0);
+    let mut delta_sender = new_sender();
+    let mut delta_receiver = DeltaReceiver::new(&receiver.checkpoint);
+    let mut next_part = 0;
+    let mut sent_bytes = 0;
     loop {
         if delta_receiver.is_starved() {
             // Simulate an occasional restart of the sender.
@@ -43,17 +45,20 @@ fn transfer(sender: &Node, receiver: &mut Node, base_index: u64) -> Result<usize
 #[test]
 fn delta_makes_receiver_equal_to_sender() {
     for seed in 0..30 {
-        let (mut rng, mut nodes) = (Rng::new(seed), [0, 1, 2].map(Node::new));
+        let mut rng = Rng::new(seed);
+        let mut nodes = [0, 1, 2].map(Node::new);
         let key_space = *rng.pick(&[30u64, 600, 6_000]);
         // Different insertion orders give each node different leaf boundaries.
         for (node, step) in nodes.iter_mut().zip([1, 7, 11]) {
             (0..key_space).for_each(|n| node.put(0, (n * step % key_space).to_be_bytes()[5..].to_vec(), vec![0; 40]));
         }
         for round in 0..16 {
-            let (lagging_index, remove_rate) = (rng.below(3) as usize, if round % 8 < 4 { 0.2 } else { 0.95 });
+            let lagging_index = rng.below(3) as usize;
+            let remove_rate = if round % 8 < 4 { 0.2 } else { 0.95 };
             let sender = (lagging_index + 1) % 3;
             for _ in 0..rng.between(1, 4) {
-                let (change_seed, count) = (rng.next_u64(), *rng.pick(&[1, 10, key_space / 10, key_space]));
+                let change_seed = rng.next_u64();
+                let count = *rng.pick(&[1, 10, key_space / 10, key_space]);
                 for (_, node) in nodes.iter_mut().enumerate().filter(|(index, _)| *index != lagging_index) {
                     node.rng = Rng::new(change_seed);
                     node.mutate_randomly(count, key_space, remove_rate);
@@ -68,7 +73,8 @@ fn delta_makes_receiver_equal_to_sender() {
             transfer(sender, receiver, base_index).unwrap_or_else(|error| panic!("seed {seed} round {round}: {error}"));
             receiver.models = sender.models.clone();
             receiver.index = sender.index;
-            let (mut sender_state, mut receiver_state) = (sender.saved_state(), receiver.saved_state());
+            let mut sender_state = sender.saved_state();
+            let mut receiver_state = receiver.saved_state();
             assert!(receiver_state.tables.iter().map(records).eq(sender.models.clone()), "seed {seed} round {round}");
             assert_eq!(receiver_state.history.digest(), sender_state.history.digest());
             let summary_digest = |state: &mut State| state.tables[0].take_summaries().unwrap().digest();
@@ -79,8 +85,9 @@ fn delta_makes_receiver_equal_to_sender() {
 
 #[test]
 fn delta_size_tracks_changes_and_mismatch_is_detected() {
-    let (mut sender, mut receiver, mut diverged_node) =
-        (filled_node(10_000, 1_000), Node::new(2), filled_node(9_999, 1_000));
+    let mut sender = filled_node(10_000, 1_000);
+    let mut receiver = Node::new(2);
+    let mut diverged_node = filled_node(9_999, 1_000);
     assert!(transfer(&sender, &mut receiver, 0).unwrap() > 10_000_000);
     (0..100).for_each(|n| sender.put(0, key(n * 97), vec![2; 1_000]));
     sender.save();

@@ -119,7 +119,8 @@ impl Node {
     /// Changes random records, and sometimes rolls a change back.
     pub fn mutate_randomly(&mut self, count: u64, key_space: u64, remove_rate: f64) {
         for _ in 0..count {
-            let (table, n) = (self.rng.below(2) as usize, self.rng.below(key_space));
+            let table = self.rng.below(2) as usize;
+            let n = self.rng.below(key_space);
             let key = [vec![b'k'; (n % 3 * 20) as usize], n.to_be_bytes()[5..].to_vec()].concat();
             let length = *self.rng.pick(&[0, 5, 40, 40, 40, 200, 200, 1100]) << (7 * u32::from(self.rng.chance(0.001)));
             let value = vec![self.rng.below(8) as u8; length];

@@ -17,7 +17,8 @@ fn push_entries(history: &mut History, count: u64) {
 
 #[test]
 fn an_evicted_history_equals_a_resident_one() {
-    let (mut node, mut model) = (Node::new(1), History::default());
+    let mut node = Node::new(1);
+    let mut model = History::default();
     for round in 0..4 {
         for history in [&mut node.state.history, &mut model] {
             push_entries(history, 25);
@@ -54,7 +55,8 @@ fn an_evicted_history_equals_a_resident_one() {
 
 #[test]
 fn a_peer_with_later_entries_supplies_a_block() {
-    let (mut node, mut peer) = (Node::new(1), Node::new(2));
+    let mut node = Node::new(1);
+    let mut peer = Node::new(2);
     push_entries(&mut node.state.history, 15);
     push_entries(&mut peer.state.history, 30);
     node.save();

@@ -56,7 +56,8 @@ impl CheckpointWriter {
         let Some((previous, value)) = previous.filter(|(previous, _)| previous.starts_with(&key[..2])) else {
             return;
         };
-        let (previous, entry) = (previous.to_vec(), Entry::decode_trusted(value));
+        let previous = previous.to_vec();
+        let entry = Entry::decode_trusted(value);
         if entry.modified_index != self.index {
             // `set_entry` releases the old entry's location, but this leaf stays where it is. Add the location once more to
             // compensate.
@@ -203,7 +204,8 @@ impl CheckpointWriter {
 
     /// Decides which history blocks to write, and whether to rewrite the whole index.
     fn finish_plan(&mut self, checkpoint: &CheckpointIndex) -> WriteStep {
-        let (extent_size, mut moved_bytes) = (self.stream.usage.extent_bytes, self.plan_cleaning(checkpoint));
+        let extent_size = self.stream.usage.extent_bytes;
+        let mut moved_bytes = self.plan_cleaning(checkpoint);
         let mut old_blocks = std::mem::take(&mut self.manifest.blocks).into_iter().peekable();
         let is_damaged = |location| checkpoint.is_damaged(location);
         for (id, block, modified_index) in std::mem::take(&mut self.blocks) {

@@ -109,7 +109,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let connections = Connections::new(2, 100);
         let connect = || connections.add(TcpStream::connect(listener.local_addr().unwrap()).unwrap());
-        let (active_conn, idle_conn) = (connect(), connect());
+        let active_conn = connect();
+        let idle_conn = connect();
         active_conn.on_request();
         let large_conn = connect();
         assert!(idle_conn.set_buffered_bytes(0).is_err());

@@ -25,10 +25,14 @@ pub fn bind(address: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
 }
 
 pub fn serve_datagrams(agent: &Arc<Agent>, socket: UdpSocket) {
-    let (socket, thread_count, mut buffer) = (Arc::new(socket), Arc::default(), [0; 4096]);
+    let socket = Arc::new(socket);
+    let thread_count = Arc::default();
+    let mut buffer = [0; 4096];
     loop {
         let Ok((length, client)) = socket.recv_from(&mut buffer) else { continue };
-        let (agent, socket, query) = (agent.clone(), socket.clone(), buffer[..length].to_vec());
+        let agent = agent.clone();
+        let socket = socket.clone();
+        let query = buffer[..length].to_vec();
         spawn_limited(&thread_count, move || {
             drop(resolve(&agent, &query, true).map(|response| socket.send_to(&response, client)))
         });

@@ -96,7 +96,8 @@ impl Heartbeat {
 
     /// Returns the first server that has a leader, and marks the servers before it as failed.
     fn choose_server(&mut self, agent: &Agent) -> Result<Arc<Server>> {
-        let (mut leaderless_servers, mut errors) = (Vec::new(), Vec::new());
+        let mut leaderless_servers = Vec::new();
+        let mut errors = Vec::new();
         for server in agent.servers.by_priority() {
             match agent.probe(&server) {
                 Ok(true) => {
@@ -126,7 +127,8 @@ impl Heartbeat {
 fn send_heartbeat(agent: &Agent, server: &Server) -> Result<()> {
     let node =
         json!({"Node": agent.config.name, "ID": agent.id, "Address": agent.config.address, "Meta": *lock(&agent.meta)});
-    let (line, token) = ("PUT /v1/internal/agent/heartbeat", agent.internal_token());
+    let line = "PUT /v1/internal/agent/heartbeat";
+    let token = agent.internal_token();
     let request = agent.servers.build_request(line, &[], &token, node.to_string().as_bytes());
     let response = agent.servers.send_with_timeout(server, &request, REQUEST_TIMEOUT)?;
     let text = String::from_utf8_lossy(&response.body);

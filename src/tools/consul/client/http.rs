@@ -70,10 +70,14 @@ pub fn serve(agent: &Agent, connection: &Connection) -> io::Result<()> {
     client.set_nodelay(true)?;
     client.set_read_timeout(Some(IO_TIMEOUT))?;
     client.set_write_timeout(Some(IO_TIMEOUT))?;
-    let (mut reader, mut input, mut buffer) = (RequestReader::default(), Vec::new(), vec![0; 4 << 10]);
+    let mut reader = RequestReader::default();
+    let mut input = Vec::new();
+    let mut buffer = vec![0; 4 << 10];
     loop {
         connection.set_buffered_bytes(input.capacity())?;
-        let (mut rest, mut headers, mut out) = (&input[..], EMPTY_HEADERS, Vec::new());
+        let mut rest = &input[..];
+        let mut headers = EMPTY_HEADERS;
+        let mut out = Vec::new();
         match reader.take(&mut rest, &mut headers, BODY_MAX, &mut out) {
             ParseResult::Incomplete(_) => {
                 client.write_all(&out)?;
@@ -154,7 +158,8 @@ fn respond(agent: &Agent, client: &TcpStream, http_request: &http1::Request<'_, 
     let path = decode(path, false);
     let mut headers = Vec::new();
     http_request.headers.put_end_to_end(&mut headers, &AGENT_HEADERS);
-    let (method, body) = (http_request.method, &http_request.body);
+    let method = http_request.method;
+    let body = &http_request.body;
     let mut upstream = agent.servers.build_request(&format!("{method} {target}"), &headers, &token, body);
     upstream.is_idempotent = method == "GET" || IDEMPOTENT_PATHS.iter().any(|prefix| path.starts_with(prefix));
     upstream.is_streaming = matches!(&*path, "/v1/agent/monitor" | "/v1/agent/metrics/stream");

@@ -87,7 +87,8 @@ pub fn reconcile(agent: &Agent, _change_lock: &MutexGuard<'_, ()>) -> Option<()>
             agent.servers.call(line, &agent.internal_token(), b"").filter(|response| response.status == 200)?;
         serde_json::from_slice::<Value>(&without_deep_values(&response.body)).ok()
     };
-    let (services, checks) = (fetch_json("GET /v1/agent/services")?, fetch_json("GET /v1/agent/checks")?);
+    let services = fetch_json("GET /v1/agent/services")?;
+    let checks = fetch_json("GET /v1/agent/checks")?;
     let mut registry = lock(&agent.registry);
     let old_contents = registry.save();
     let calls = registry.reconcile(&agent.config.name, &services, &checks);

@@ -53,7 +53,8 @@ fn servers_derive_node_and_cluster_ids_from_the_member_list() {
     let members = "-members=2=10.0.0.2:8300,1=10.0.0.1:8300";
     let flags = ["-server", "-data-dir=d", "-peer-secret=s", members, "-bind"];
     let config_for = |address: &str| build_plan(&[&flags[..], &[address][..]].concat(), "").unwrap().config;
-    let (first_config, second_config) = (config_for("10.0.0.1"), config_for("10.0.0.2"));
+    let first_config = config_for("10.0.0.1");
+    let second_config = config_for("10.0.0.2");
     assert_eq!((first_config.node.0, second_config.node.0, first_config.cluster), (1, 2, second_config.cluster));
     assert!(first_config.cluster.is_some());
 }

@@ -43,7 +43,8 @@ fn all_founders_derive_the_same_cluster() {
     let member_lists =
         ["b=http://b.example:2380,a=http://10.0.0.1:2380", "a=http://10.0.0.1:2380,b=http://b.example:2380"];
     let plan_for = |name: &str, url: &str, cluster: &str| {
-        let (name, cluster) = (format!("--name={name}"), format!("--initial-cluster={cluster}"));
+        let name = format!("--name={name}");
+        let cluster = format!("--initial-cluster={cluster}");
         build_plan(&[&name, &format!("--initial-advertise-peer-urls={url}"), &cluster]).unwrap()
     };
     let first_plan = plan_for("a", "http://10.0.0.1:2380", member_lists[0]);

@@ -125,7 +125,9 @@ fn ephemerals_are_kept_or_dropped_with_their_sessions() {
 #[test]
 fn an_export_round_trips() {
     let (state, _) = import_dir(&fixture_dir()).unwrap();
-    let (mut nodes, sessions, zxid) = (state.nodes.clone(), state.sessions.clone(), state.zxid);
+    let mut nodes = state.nodes.clone();
+    let sessions = state.sessions.clone();
+    let zxid = state.zxid;
     let mut bytes = Vec::new();
     state.into_tree().unwrap().export(&mut bytes).unwrap();
     assert!(snapshot::is_complete(&bytes));

@@ -90,7 +90,8 @@ impl EtcdClient {
                 (HeaderField::Txn, ResponseKind::Lock)
             }
             EtcdRequest::WatchFrom { prefix: key, revision } => {
-                let ((start, end), mut create_request) = (prefix_range(key), Vec::new());
+                let (start, end) = prefix_range(key);
+                let mut create_request = Vec::new();
                 put_field(&mut create_request, WatchCreateRequest::KEY, &start);
                 put_field(&mut create_request, WatchCreateRequest::RANGE_END, &end);
                 put_number_always(&mut create_request, WatchCreateRequest::START_REVISION, revision);

@@ -6,7 +6,8 @@ use crate::wire::etcd::tests::{CAS_FAILED, CAS_SUCCEEDED, data_frame as message,
 
 /// Returns a client that has sent its handshake, the bytes that it has sent, and an empty list of events.
 fn connect() -> (EtcdClient, Vec<u8>, Vec<Event>) {
-    let (mut etcd, mut out) = (EtcdClient::new(&ClientSettings::for_test()), Vec::new());
+    let mut etcd = EtcdClient::new(&ClientSettings::for_test());
+    let mut out = Vec::new();
     etcd.handshake(&mut out);
     (etcd, out, Vec::new())
 }

@@ -93,7 +93,8 @@ impl Figure {
     }
 
     fn render(&self, attributes: &str, style: &str) -> String {
-        let (mut body, mut top) = (String::new(), 6.0);
+        let mut body = String::new();
+        let mut top = 6.0;
         draw_paragraph(&self.title, "title", (TITLE_LINE_CHARS, 18.0), &mut top, &mut body);
         top += 8.0;
         let _ = writeln!(body, "<g transform=\"translate(0 {top})\">\n{}</g>", self.drawing.body);
@@ -101,7 +102,8 @@ impl Figure {
         for note in self.notes.iter().filter(|note| !note.is_empty()) {
             draw_paragraph(note, "note", (NOTE_LINE_CHARS, 14.0), &mut top, &mut body);
         }
-        let (height, title) = (top + 12.0, escape(&self.title));
+        let height = top + 12.0;
+        let title = escape(&self.title);
         format!(
             "<svg{attributes} class=\"chart\" viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" aria-label=\"{title}\">\n\
              {style}<rect class=\"card\" width=\"{WIDTH}\" height=\"{height}\" rx=\"8\"/>\n{body}</svg>\n"
@@ -183,7 +185,8 @@ pub fn dot_plot(axis_label: &str, rows: &[DotRow]) -> Option<Drawing> {
     const BAND_HEIGHT: f64 = 30.0;
     let values = rows.iter().flat_map(|row| row.values.iter().copied());
     let x_axis = Axis::fit(Scale::Log, values, 2.0 * MARGIN, WIDTH - 2.0 * MARGIN)?;
-    let (mut body, bottom) = (String::new(), rows.len() as f64 * ROW_HEIGHT);
+    let mut body = String::new();
+    let bottom = rows.len() as f64 * ROW_HEIGHT;
     for (index, row) in rows.iter().enumerate() {
         let top = (index + 1) as f64 * ROW_HEIGHT - BAND_HEIGHT;
         let _ = writeln!(body, "<text x=\"{MARGIN}\" y=\"{}\">{}</text>", top - 7.0, escape(&row.label));
@@ -191,7 +194,8 @@ pub fn dot_plot(axis_label: &str, rows: &[DotRow]) -> Option<Drawing> {
         for (run, value) in row.values.iter().enumerate() {
             // Draw each run's dot slightly below that of the previous run, so that equal values do not overlap.
             let y = top + 4.0 + (run as f64 + 0.5) / row.values.len() as f64 * (BAND_HEIGHT - 8.0);
-            let (cx, colour) = (x_axis.position(*value), row.colour);
+            let cx = x_axis.position(*value);
+            let colour = row.colour;
             let _ = writeln!(body, "<circle cx=\"{cx:.1}\" cy=\"{y:.1}\" r=\"4\" fill=\"{colour}\" opacity=\".8\"/>");
         }
     }

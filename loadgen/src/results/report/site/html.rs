@@ -70,7 +70,8 @@ fn render_page(slug: &str, heading: &str, description: &str, menu: &[(&str, &str
     let link = |(target, label): &(&str, &str)| {
         format!("<a href=\"{target}.html\"{}>{label}</a>", if *target == slug { " aria-current=\"page\"" } else { "" })
     };
-    let (menu, chart_style) = (menu.iter().map(link).collect::<String>(), figure::STYLE);
+    let menu = menu.iter().map(link).collect::<String>();
+    let chart_style = figure::STYLE;
     let html = format!(
         "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n<title>{heading}</title>\n\
@@ -84,7 +85,8 @@ fn render_overview(sections: &[Section], featured_figures: &[(&Section, &Figure)
     let mut html = "<div class=\"charts\">\n".to_string();
     for (section, figure) in featured_figures {
         let count: usize = sections.iter().map(|section| section.figures(figure.topic).count()).sum();
-        let (slug, label) = (figure.topic.slug(), topic_texts(figure.topic).0);
+        let slug = figure.topic.slug();
+        let label = topic_texts(figure.topic).0;
         let _ = writeln!(
             html,
             "<section>\n<h2>{label} <a href=\"{slug}.html\">{}</a></h2>\n{}</section>",

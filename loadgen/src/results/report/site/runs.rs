@@ -138,8 +138,10 @@ impl ChartBuilder<'_> {
         if !row.plan("fault").is_null() {
             return None;
         }
-        let (mut faint_lines, mut bold_lines, mut rows, mut flags) =
-            (Vec::new(), Vec::new(), Vec::new(), String::new());
+        let mut faint_lines = Vec::new();
+        let mut bold_lines = Vec::new();
+        let mut rows = Vec::new();
+        let mut flags = String::new();
         for cell in &row.cells {
             let mut rounds: Vec<_> = cell.rounds().map(|run| (run, self.folder.spectrum(run, op_name))).collect();
             rounds.retain(|(_, points)| points.len() > 1);
@@ -147,8 +149,8 @@ impl ChartBuilder<'_> {
                 continue;
             }
             let system_flags = tables::cell_flags(cell);
-            let (name, (colour, line_style)) =
-                (self.system_label(&cell.system, &system_flags), self.style(&cell.system));
+            let name = self.system_label(&cell.system, &system_flags);
+            let (colour, line_style) = self.style(&cell.system);
             flags += &system_flags;
             let files = rounds.iter().map(|(run, _)| (run.round.clone(), run.spectrum_path(op_name))).collect();
             let median = |field: &str| {
@@ -197,10 +199,13 @@ impl ChartBuilder<'_> {
     /// Plots the steps of `--ladder`. The steps of the bisection differ between rounds, and are omitted.
     fn ladder_chart(&self, row: &WorkloadRuns) -> Option<Figure> {
         let objective = row.first_run.result["objective"]["text"].as_str()?;
-        let (mut lines, mut rows, mut flags) = (Vec::new(), Vec::new(), String::new());
+        let mut lines = Vec::new();
+        let mut rows = Vec::new();
+        let mut flags = String::new();
         let best_rate = |run: &Run| run.metric("within_per_s").unwrap_or(0.0);
         for cell in &row.cells {
-            let ((colour, line_style), mut runs) = (self.style(&cell.system), Vec::from_iter(cell.rounds()));
+            let (colour, line_style) = self.style(&cell.system);
+            let mut runs = Vec::from_iter(cell.rounds());
             runs.sort_by(|a, b| best_rate(a).total_cmp(&best_rate(b)));
             let points = LADDER_FRACTIONS.iter().filter_map(|fraction| median_step(&runs, *fraction)).collect();
             let name = self.system_label(&cell.system, &tables::cell_flags(cell));
@@ -233,10 +238,13 @@ impl ChartBuilder<'_> {
         metric: &str,
         tick: impl Fn(&WorkloadRuns) -> (f64, String),
     ) -> (Vec<Line>, Vec<Row>, String) {
-        let (mut lines, mut rows, mut flags) = (Vec::new(), Vec::new(), String::new());
+        let mut lines = Vec::new();
+        let mut rows = Vec::new();
+        let mut flags = String::new();
         for system in &self.folder.series.systems {
             let (colour, line_style) = self.style(system);
-            let (mut points, mut system_flags) = (Vec::new(), String::new());
+            let mut points = Vec::new();
+            let mut system_flags = String::new();
             for row in sweep {
                 let Some(cell) = row.cells.iter().find(|cell| &cell.system == system) else { continue };
                 let Some(summary) = Summary::from_values(&cell.metric_values(metric)) else { continue };
@@ -283,12 +291,14 @@ impl ChartBuilder<'_> {
     fn throughput_chart(&self, sweep: &[&WorkloadRuns]) -> Option<Figure> {
         let is_pipelined = sweep.iter().any(|row| row.plan_number("depth") > 1.0);
         let tick_label = |row: &WorkloadRuns| {
-            let (conns, depth) = (format_number(row.plan_number("conns")), format_number(row.plan_number("depth")));
+            let conns = format_number(row.plan_number("conns"));
+            let depth = format_number(row.plan_number("depth"));
             if is_pipelined { format!("{conns}×{depth}") } else { conns }
         };
         let (lines, rows, flags) =
             self.sweep_lines(sweep, "ops_per_s", |row| (row.plan_number("conns"), tick_label(row)));
-        let (first_row, read_percent) = (sweep[0], sweep[0].plan_number("reads"));
+        let first_row = sweep[0];
+        let read_percent = sweep[0].plan_number("reads");
         let mut description = match read_percent {
             100.0 => format!("{} reads", first_row.plan("read_mode").as_str().unwrap_or("plain")),
             0.0 => "writes".into(),
@@ -324,9 +334,12 @@ impl ChartBuilder<'_> {
             "pause" => "SIGSTOP",
             _ => return None,
         };
-        let (mut dot_rows, mut rows, mut flags) = (Vec::new(), Vec::new(), String::new());
+        let mut dot_rows = Vec::new();
+        let mut rows = Vec::new();
+        let mut flags = String::new();
         for cell in &row.cells {
-            let (values, system_flags) = (cell.metric_values("max_gap_ms"), tables::cell_flags(cell));
+            let values = cell.metric_values("max_gap_ms");
+            let system_flags = tables::cell_flags(cell);
             let Some(gap) = Summary::from_values(&values) else { continue };
             let name = self.system_label(&cell.system, &system_flags);
             let label = format!("{name}: median {} ms, n = {}", format_number(gap.median), values.len());
@@ -334,8 +347,8 @@ impl ChartBuilder<'_> {
             rows.push(Row { cells: vec![name, tables::format_summary(gap)], files: result_files(cell) });
             flags += &system_flags;
         }
-        let (writers, timeout_ms) =
-            (format_number(row.plan_number("conns")), format_number(row.plan_number("timeout_ms")));
+        let writers = format_number(row.plan_number("conns"));
+        let timeout_ms = format_number(row.plan_number("timeout_ms"));
         Some(Figure {
             topic: Topic::Failover,
             title: format!("Gap in writes after {signal} of the leader"),

@@ -81,7 +81,8 @@ async fn keys(mut client: Client, root: &str) -> Outcome {
 }
 
 async fn transactions(mut client: Client, root: &str) -> Outcome {
-    let (a, b) = (format!("{root}a"), format!("{root}b"));
+    let a = format!("{root}a");
+    let b = format!("{root}b");
     let create_txn = Txn::new()
         .when([Compare::create_revision(&*a, CompareOp::Equal, 0)])
         .and_then([TxnOp::put(&*a, "1", None), TxnOp::get(&*a, None)])
@@ -120,7 +121,8 @@ async fn events(stream: &mut WatchStream) -> Result<Vec<(EventType, String, Stri
 }
 
 async fn watches(mut client: Client, root: &str) -> Outcome {
-    let (a, b) = (format!("{root}a"), format!("{root}b"));
+    let a = format!("{root}a");
+    let b = format!("{root}b");
     let mut stream = client.watch(root, Some(WatchOptions::new().with_prefix().with_prev_key())).await?;
     let create_response = stream.message().await?.ok_or("the watch ended")?;
     ensure_eq!(
